@@ -93,7 +93,7 @@ shim_mb=$(for pid in $(pgrep kontiki-shim); do awk '/VmRSS/ {print $2 / 1024}' "
 say "load on the API"
 "$api_load" "$KUBECONFIG" 64 5 | tee "$work/api" >&2
 after_mb=$(resident server)
-api_rows=$(sed -n 's/^\([a-z]*\): \(.*\)$/| API: \1, 64 clients, TLS, three servers | \2 | | | |/p' "$work/api")
+api_rows=$(sed -n 's/^\([a-z-]*\): \(.*\)$/| API: \1, 64 clients, TLS, three servers | \2 | | | |/p' "$work/api")
 table="# Benchmarks
 
 Written by \`make bench\` on $(nproc) cores with $(awk '/MemTotal/ {printf "%.0f", $2 / 1048576}' /proc/meminfo) GiB, Linux $(uname -r). One run; everything shares the cores.

@@ -1,8 +1,9 @@
 # The API against a kube-apiserver over etcd: sourced by tools/bench.sh, whose helpers it uses, after tools/bench/store.sh.
 # KUBE_APISERVER is the peer's binary, else the one on the PATH. Without one the rows have our figures alone.
+# WORKS names what is measured, as load/src/bin/api_load/main.rs does.
 kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || true)}
 kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
-api_works="create get patch list gzip watch" api_port=26443
+api_works=${WORKS:-create get patch list gzip watch $(echo pod-{create,get,patch,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {
@@ -49,14 +50,13 @@ api_bench() {
 }
 
 api_rows() {
-  local name peer="" ratio="" aims=([0]=10 [1]=10 [2]=10 [3]=10 [4]=10 [5]=5) number=0
+  local name peer="" ratio=""
   for name in $api_works; do
     if [ -n "$kube_apiserver" ]; then
       peer="kube-apiserver $kube_version over etcd $etcd_version: $(figure kube "api-$name")"
       ratio=$(ratio "$(of own "api-$name" 1)" "$(of kube "api-$name" 1)")
     fi
-    echo "| API: $name, 64 clients, TLS, one server | $(figure own "api-$name") | $peer | $ratio | ${aims[$number]} |"
-    number=$((number + 1))
+    echo "| API: $name, 64 clients, TLS, one server | $(figure own "api-$name") | $peer | $ratio | $([[ $name = *watch ]] && echo 5 || echo 10) |"
   done
   [ -z "$kube_apiserver" ] || peer="kube-apiserver and etcd together: $kube_mb MB"
   echo "| resident before the load, one server with store, scheduler and controllers | $own_server_mb MB | $peer | | 80 MB |"

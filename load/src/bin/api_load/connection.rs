@@ -14,9 +14,13 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 const SHOWN_MAX: usize = 500;
 
 /// How an answer that is compressed with gzip begins.
-pub const GZIP: &[u8] = &[0x1f, 0x8b];
+const GZIP: &[u8] = &[0x1f, 0x8b];
+/// How others do: JSON, protobuf, and the length of an event in protobuf.
+const BEGINNINGS: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
+/// How a Status does, in JSON and in protobuf.
+const REFUSALS: [&[u8]; 2] = [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
 
-/// A request. Its answer is compressed if that is expected.
+/// A request.
 pub struct Request {
     /// `GET`, for example.
     pub method: &'static str,
@@ -25,9 +29,19 @@ pub struct Request {
     /// What the body is.
     pub media: &'static str,
     /// Nothing for a read.
-    pub body: String,
-    /// How an answer begins when all went well: refusals begin otherwise, under whatever status.
-    pub expected: &'static [u8],
+    pub body: Vec<u8>,
+    /// What the answer is to be.
+    pub accept: &'static str,
+    /// Whether it is to be compressed.
+    pub is_compressed: bool,
+}
+
+impl Request {
+    /// Whether all went well, by how the answer begins: its head is not read.
+    fn is_answered_by(&self, first: &[u8]) -> bool {
+        let begins = |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| first.starts_with(beginning));
+        if self.is_compressed { begins(&[GZIP]) } else { begins(&BEGINNINGS) && !begins(&REFUSALS) }
+    }
 }
 
 /// A connection to the first of a cluster's servers.
@@ -53,14 +67,14 @@ impl Connection {
     /// Sends a request and shows `look` each piece of its answer, to the end or for as long as it wants more. An empty piece stands
     /// for a head: the answer begins.
     pub async fn read(&mut self, request: &Request, mut look: impl FnMut(&[u8]) -> bool) -> Result<()> {
-        let Request { method, path, media, body, expected } = request;
-        let mut headers = vec![(ACCEPT, "application/json")];
+        let Request { method, path, media, body, accept, is_compressed } = request;
+        let mut headers = vec![(ACCEPT, *accept)];
         headers.extend((!body.is_empty()).then_some((CONTENT_TYPE, *media)));
-        headers.extend((*expected == GZIP).then_some((ACCEPT_ENCODING, "gzip")));
-        self.0.call(&Call { method, path, headers: &headers, body: body.as_bytes(), is_open: false }).await?;
+        headers.extend(is_compressed.then_some((ACCEPT_ENCODING, "gzip")));
+        self.0.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;
         let mut has_begun = false;
         while let Some(piece) = self.0.next().await? {
-            let is_refused = !has_begun && !piece.is_empty() && !piece.starts_with(expected);
+            let is_refused = !has_begun && !piece.is_empty() && !request.is_answered_by(piece);
             ensure!(!is_refused, "{}", String::from_utf8_lossy(&piece[..piece.len().min(SHOWN_MAX)]));
             has_begun |= !piece.is_empty();
             if !look(piece) {

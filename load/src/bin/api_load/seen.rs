@@ -1,19 +1,26 @@
 //! What one watcher sees: how old each event was when it came. Only that is read of it, for clients share the processors with
 //! the server, and a client that decodes events does more than the server that sends them.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::LazyLock,
+    time::{Duration, SystemTime},
+};
 
-use anyhow::{Context, Result};
+use memchr::memmem::Finder;
 
-/// Stands before the time at which an object was sent, in microseconds.
-const SENT: &[u8] = b"\"sent\":\"";
+/// Stands once in each object, in any encoding, before the microseconds at which that was sent.
+pub const SENT: &str = "sent-at-";
+const DIGITS: usize = 16;
+const MARK_BYTES: usize = SENT.len() + DIGITS;
 
-/// Times from the sending of objects to their events, each a line of a watch.
+static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(SENT));
+
+/// Times from the sending of objects to their events.
 #[derive(Default)]
 pub struct Seen {
-    /// The line that has not ended yet.
-    line: Vec<u8>,
-    times: Vec<Result<Duration>>,
+    /// The end of what has come, where a time may begin that the next piece ends.
+    rest: Vec<u8>,
+    times: Vec<Duration>,
     wanted: usize,
 }
 
@@ -24,33 +31,48 @@ impl Seen {
     }
 
     /// Takes the next piece of the answer; whether more is wanted.
-    pub fn look(&mut self, mut part: &[u8]) -> bool {
-        while let Some(end) = memchr::memchr(b'\n', part) {
-            self.line.extend_from_slice(&part[..end]);
-            self.times.push(age(&self.line));
-            self.line.clear();
-            part = &part[end + 1..];
-        }
-        self.line.extend_from_slice(part);
+    pub fn look(&mut self, piece: &[u8]) -> bool {
+        let now = now_micros();
+        // Too short on either side for a time that does not lie across the seam.
+        let (beginning, more) = piece.split_at(piece.len().min(MARK_BYTES - 1));
+        self.rest.extend_from_slice(beginning);
+        self.times.extend(ages(&self.rest, now).chain(ages(piece, now)));
+        self.rest.extend_from_slice(&more[more.len().saturating_sub(MARK_BYTES - 1)..]);
+        self.rest.drain(..self.rest.len().saturating_sub(MARK_BYTES - 1));
         self.times.len() < self.wanted
     }
 
     /// How old each event was.
-    pub fn times(self) -> Result<Vec<Duration>> {
-        self.times.into_iter().collect()
+    pub fn times(self) -> Vec<Duration> {
+        self.times
     }
 }
 
-/// Time since the object of an event was sent.
-fn age(event: &[u8]) -> Result<Duration> {
-    let now = now_micros();
-    let at = memchr::memmem::rfind(event, SENT).context("an event without its time")? + SENT.len();
-    let digits = event[at..].iter().take_while(|byte| byte.is_ascii_digit());
-    let sent = digits.fold(0, |sent, digit| sent * 10 + u64::from(digit - b'0'));
-    Ok(Duration::from_micros(now.saturating_sub(sent)))
+/// Time since each object was sent whose time stands there whole.
+fn ages(bytes: &[u8], now: u64) -> impl Iterator<Item = Duration> {
+    FINDER.find_iter(bytes).filter_map(move |at| {
+        let digits = bytes.get(at + SENT.len()..at + MARK_BYTES)?;
+        let sent = digits.iter().fold(0, |sent, digit| sent * 10 + u64::from(digit & 0xf));
+        Some(Duration::from_micros(now.saturating_sub(sent)))
+    })
 }
 
 /// The clock, in microseconds.
 pub fn now_micros() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_micros() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_event_counts_once_however_they_are_cut() {
+        let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
+        for length in 1..=events.len() {
+            let mut seen = Seen::of(5);
+            let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.look(piece));
+            assert_eq!((wants_more, seen.times().len()), (false, 5), "pieces of {length}");
+        }
+    }
 }

@@ -1,0 +1,169 @@
+//! Pieces of work on one kind of objects, each measured by itself.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_client::https::HttpsConfig;
+use kontiki_load::cluster::print;
+use tokio::sync::Semaphore;
+
+use crate::{
+    connection::{Connection, Request},
+    seen::Seen,
+    subject::{self, JSON, Subject, Template},
+};
+
+/// Objects that reads and patches meet.
+const OBJECTS: usize = 500;
+/// Watches that are open while [`OBJECTS`] are written.
+const WATCHERS: usize = 200;
+/// How long events may take to reach every watcher.
+const WATCH_DEADLINE: Duration = Duration::from_secs(60);
+/// What `kubectl get` accepts.
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+/// What the garbage collector and controllers that need no more accept.
+const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
+
+/// What can be done to objects, in the order in which it is done.
+pub const WORKS: [&str; 8] = ["create", "get", "patch", "list", "gzip", "table", "metadata", "watch"];
+
+/// Work on the objects of one kind in a namespace.
+pub struct Run {
+    /// The way to the server.
+    pub config: HttpsConfig,
+    /// Where the objects lie.
+    pub namespace: String,
+    /// What they are.
+    pub subject: Subject,
+    /// How many ask at the same time, each over a connection of its own.
+    pub clients: usize,
+    /// How long each piece of work goes on.
+    pub duration: Duration,
+}
+
+impl Run {
+    /// Does some of [`WORKS`], and prints a line about each.
+    pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
+        let mut has_objects = false;
+        for work in works {
+            if !matches!(*work, "create" | "watch") && !std::mem::replace(&mut has_objects, true) {
+                self.create_in_sequence("present").await?;
+            }
+            match *work {
+                "create" => {
+                    let template = self.subject.template("created")?;
+                    let create = move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
+                    self.measure(work, create).await?;
+                }
+                "get" => self.measure(work, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,
+                "patch" => self.measure(work, Self::patch).await?,
+                "list" => self.measure(work, |run, _, _| run.list()).await?,
+                "gzip" => self.measure(work, |run, _, _| Request { is_compressed: true, ..run.list() }).await?,
+                "table" => self.measure(work, |run, _, _| Request { accept: TABLE, ..run.list() }).await?,
+                "metadata" => self.measure(work, |run, _, _| Request { accept: METADATA, ..run.list() }).await?,
+                _ => self.watch().await?,
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.subject.key().path(&self.namespace, name)
+    }
+
+    fn path_of_some(&self, worker: usize, number: usize) -> String {
+        self.path(&subject::name("present", 0, (worker * 31 + number) % OBJECTS))
+    }
+
+    fn read(&self, path: String) -> Request {
+        Request { method: "GET", path, media: JSON, body: Vec::new(), accept: self.subject.media(), is_compressed: false }
+    }
+
+    fn list(&self) -> Request {
+        self.read(format!("{}?labelSelector=load%3Dpresent", self.path("")))
+    }
+
+    fn creation(&self, template: &Template, name: &str) -> Request {
+        Request { method: "POST", media: self.subject.media(), body: template.object(name), ..self.read(self.path("")) }
+    }
+
+    fn patch(&self, worker: usize, number: usize) -> Request {
+        let (part, media, patch) = self.subject.patch(&format!("{worker}-{number}"));
+        Request { method: "PATCH", media, body: patch.into(), ..self.read(self.path_of_some(worker, number) + part) }
+    }
+
+    /// Creates [`OBJECTS`] with a label, one after the other.
+    async fn create_in_sequence(&self, label: &str) -> Result<()> {
+        let (mut connection, template) = (Connection::open(&self.config).await?, self.subject.template(label)?);
+        for number in 0..OBJECTS {
+            connection.ask(&self.creation(&template, &subject::name(label, 0, number))).await.context("create an object")?;
+        }
+        Ok(())
+    }
+
+    /// Lets every client do the same thing again and again, and prints how fast that was. An error ends the run: a figure
+    /// with refusals in it says nothing.
+    async fn measure<F>(self: &Arc<Self>, work: &str, request: F) -> Result<()>
+    where
+        F: Fn(&Self, usize, usize) -> Request + Send + Sync + 'static,
+    {
+        let request = Arc::new(request);
+        let mut connections = Vec::new();
+        for _ in 0..self.clients {
+            connections.push(Connection::open(&self.config).await?);
+        }
+        let began = Instant::now();
+        let until = began + self.duration;
+        let mut workers = Vec::new();
+        for (worker, mut connection) in connections.into_iter().enumerate() {
+            let (run, request) = (Arc::clone(self), Arc::clone(&request));
+            workers.push(tokio::spawn(async move {
+                let mut times = Vec::new();
+                while Instant::now() < until {
+                    let began = Instant::now();
+                    connection.ask(&request(&run, worker, times.len())).await?;
+                    times.push(began.elapsed());
+                }
+                anyhow::Ok(times)
+            }));
+        }
+        let mut times = Vec::new();
+        for worker in workers {
+            times.extend(worker.await??);
+        }
+        print(&format!("{}{work}", self.subject.prefix()), &mut times, began.elapsed());
+        Ok(())
+    }
+
+    async fn watch(&self) -> Result<()> {
+        let begun = Arc::new(Semaphore::new(0));
+        let mut watchers = Vec::new();
+        for _ in 0..WATCHERS {
+            let mut connection = Connection::open(&self.config).await?;
+            let request = self.read(format!("{}?watch=true&labelSelector=load%3Dwatched", self.path("")));
+            let begun = Arc::clone(&begun);
+            watchers.push(tokio::spawn(async move {
+                let mut seen = Seen::of(OBJECTS);
+                let look = |part: &[u8]| {
+                    begun.add_permits(usize::from(part.is_empty()));
+                    seen.look(part)
+                };
+                connection.read(&request, look).await.map(|()| seen.times())
+            }));
+        }
+        let all_begun = begun.acquire_many(WATCHERS as u32);
+        drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("watches do not begin")??);
+        let epoch = Instant::now();
+        self.create_in_sequence("watched").await?;
+        let mut times = Vec::new();
+        for watcher in watchers {
+            times.extend(tokio::time::timeout(WATCH_DEADLINE, watcher).await.context("a watcher missed events")???);
+        }
+        ensure!(times.len() == WATCHERS * OBJECTS, "each watcher sees each object");
+        print(&format!("{}watch", self.subject.prefix()), &mut times, epoch.elapsed());
+        Ok(())
+    }
+}
