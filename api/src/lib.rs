@@ -25,6 +25,7 @@ pub mod node_selector;
 pub mod object;
 pub mod openapi;
 pub mod patch;
+mod path;
 pub mod protobuf;
 pub mod quantity;
 pub mod quota;

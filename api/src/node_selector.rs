@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::selector::{LabelSelector, LabelSource, Requirement};
+use crate::{
+    object::Pointer,
+    selector::{LabelSelector, LabelSource, Requirement},
+};
 
 /// The only field of a node that a term can speak of.
 const NAME: &str = "metadata.name";
@@ -111,7 +114,7 @@ impl RequiredNodeAffinity {
     pub fn of(spec: &Value) -> Self {
         let wanted =
             |(key, value): (&String, &Value)| Requirement::In(key.clone(), vec![value.as_str().unwrap_or_default().to_owned()]);
-        let affinity = spec.pointer("/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution");
+        let affinity = spec.at("/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution");
         Self {
             labels: spec["nodeSelector"].as_object().into_iter().flatten().map(wanted).collect(),
             affinity: affinity.and_then(NodeSelector::parse),

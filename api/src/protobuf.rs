@@ -17,6 +17,10 @@ use crate::{
 
 mod alternatives;
 pub mod encode;
+mod transcode;
+mod wire;
+
+use wire::{Parts, Wire};
 
 /// Media type of the encoding.
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
@@ -39,67 +43,6 @@ pub enum ProtobufError {
     /// The kind is not served.
     #[error("no kind {1:?} is registered for version {0:?}")]
     Kind(String, String),
-}
-
-/// One part of a message.
-enum Wire<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
-}
-
-/// The parts of a message, with their field numbers.
-struct Parts<'a>(&'a [u8]);
-
-impl<'a> Parts<'a> {
-    fn varint(&mut self) -> Result<u64, ProtobufError> {
-        let mut value = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let (first, rest) = self.0.split_first().ok_or(ProtobufError::Truncated)?;
-            self.0 = rest;
-            value |= u64::from(first & 0x7f) << shift;
-            if first & 0x80 == 0 {
-                return Ok(value);
-            }
-        }
-        Err(ProtobufError::Truncated)
-    }
-
-    fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(ProtobufError::Truncated)?;
-        self.0 = rest;
-        Ok(taken)
-    }
-
-    fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, ProtobufError> {
-        if self.0.is_empty() {
-            return Ok(None);
-        }
-        let tag = self.varint()?;
-        let number = u32::try_from(tag >> 3).map_err(|_| ProtobufError::Truncated)?;
-        let wire = match tag & 7 {
-            0 => Wire::Number(self.varint()?),
-            1 => Wire::Number(u64::from_le_bytes(self.take(8)?.try_into().map_err(|_| ProtobufError::Truncated)?)),
-            2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
-                Wire::Bytes(self.take(length)?)
-            }
-            5 => Wire::Number(u64::from(u32::from_le_bytes(self.take(4)?.try_into().map_err(|_| ProtobufError::Truncated)?))),
-            _ => return Err(ProtobufError::Illegal("a field".to_owned())),
-        };
-        Ok(Some((number, wire)))
-    }
-
-    /// The last bytes of a field; empty where it is absent.
-    fn bytes_of(message: &'a [u8], wanted: u32) -> Result<&'a [u8], ProtobufError> {
-        let mut parts = Parts(message);
-        let mut found: &[u8] = &[];
-        while let Some((number, wire)) = parts.next()? {
-            if let (true, Wire::Bytes(bytes)) = (number == wanted, wire) {
-                found = bytes;
-            }
-        }
-        Ok(found)
-    }
 }
 
 fn text(bytes: &[u8]) -> Result<String, ProtobufError> {
@@ -127,8 +70,8 @@ pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static
         .or_else(|| older(&api_version, &kind))
         .ok_or_else(|| ProtobufError::Kind(api_version.clone(), kind.clone()))?;
     let mut object = Map::new();
-    object.insert("kind".to_owned(), json!(kind));
-    object.insert("apiVersion".to_owned(), json!(api_version));
+    object.insert("kind".to_owned(), kind.into());
+    object.insert("apiVersion".to_owned(), api_version.into());
     message(of, &[], raw, &mut object, 0)?;
     Ok(Value::Object(object))
 }
@@ -147,13 +90,14 @@ fn message(of: &Type, within: &[u32], bytes: &[u8], object: &mut Map<String, Val
     }
     let mut parts = Parts(bytes);
     while let Some((number, wire)) = parts.next()? {
-        let path = [within, &[number]].concat();
-        if let Some(field) = of.fields.iter().find(|field| field.numbers == path) {
+        let is_there = |field: &&Field| {
+            field.numbers.get(within.len()) == Some(&number) && field.numbers.iter().zip(within).all(|(own, outer)| own == outer)
+        };
+        let Some(field) = of.fields.iter().find(is_there) else { continue };
+        if field.numbers.len() == within.len() + 1 {
             field_value(field, &wire, object, depth)?;
-        } else if let Wire::Bytes(inner) = wire
-            && of.fields.iter().any(|field| field.numbers.len() > path.len() && field.numbers.starts_with(&path))
-        {
-            message(of, &path, inner, object, depth + 1)?;
+        } else if let Wire::Bytes(inner) = wire {
+            message(of, &field.numbers[..=within.len()], inner, object, depth + 1)?;
         }
     }
     Ok(())
@@ -203,8 +147,10 @@ fn list_in_message(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, Pr
 
 /// A value of a field, or of an item of it.
 fn value_of(field: &Field, shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
-    match (alternatives::Alternative::of(field.any), shape, wire) {
-        (Some(alternative), Shape::Any, Wire::Bytes(bytes)) => alternative.decode(bytes, depth).map(Some),
+    match (shape, wire) {
+        (Shape::Any, Wire::Bytes(bytes)) if let Some(alternative) = alternatives::Alternative::of(field.any) => {
+            alternative.decode(bytes, depth).map(Some)
+        }
         _ => value(shape, wire, depth),
     }
 }
@@ -227,9 +173,9 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
             }
             serde_json::from_slice(raw).map_err(|_| illegal("an extension"))?
         }
-        (Shape::Scalar(Scalar::String), Wire::Bytes(bytes)) => json!(text(bytes)?),
-        (Shape::Scalar(Scalar::Bytes), Wire::Bytes(bytes)) => json!(STANDARD.encode(bytes)),
-        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => json!(text(Parts::bytes_of(bytes, 1)?)?),
+        (Shape::Scalar(Scalar::String), Wire::Bytes(bytes)) => text(bytes)?.into(),
+        (Shape::Scalar(Scalar::Bytes), Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
+        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => text(Parts::bytes_of(bytes, 1)?)?.into(),
         (Shape::Scalar(Scalar::IntOrString), Wire::Bytes(bytes)) => int_or_string(bytes)?,
         (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => return time(*scalar, bytes),
         // Negative numbers of 32 bits are written with 64.
@@ -251,7 +197,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
             _ => {}
         }
     }
-    Ok(if is_text { json!(words) } else { json!(number) })
+    Ok(if is_text { words.into() } else { json!(number) })
 }
 
 fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
@@ -271,7 +217,7 @@ fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
     let at = Instant::from_second(seconds).and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
     let at = at.ok_or_else(|| ProtobufError::Illegal("a time".to_owned()))?.utc();
     let format = if scalar == Scalar::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
-    Ok(Some(json!(at.strftime(format).to_string())))
+    Ok(Some(at.strftime(format).to_string().into()))
 }
 
 #[cfg(test)]

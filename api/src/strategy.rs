@@ -72,18 +72,15 @@ pub trait Strategy: Send + Sync + 'static {
 
     /// Restores what an update through `/status` may not touch: everything but status and most metadata.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
-        let status = new.get("status").cloned();
         let metadata = new["metadata"].take();
-        *new = old.clone();
-        match status {
-            Some(status) => new["status"] = status,
-            None => {
-                if let Some(map) = new.as_object_mut() {
-                    map.remove("status");
-                }
+        if let Some((new, old)) = new.as_object_mut().zip(old.as_object()) {
+            let is_kept = |name: &str| !matches!(name, "status" | "metadata");
+            new.retain(|name, value| !is_kept(name) || old.get(name) == Some(value));
+            for (name, value) in old.iter().filter(|(name, _)| is_kept(name)) {
+                new.entry(name).or_insert_with(|| value.clone());
             }
         }
-        let Value::Object(mut metadata) = metadata else { return };
+        let Value::Object(mut metadata) = metadata else { return new["metadata"].clone_from(&old["metadata"]) };
         for field in SYSTEM_METADATA.iter().chain(self.metadata_kept_by_status()) {
             match old["metadata"].get(field) {
                 Some(value) => metadata.insert((*field).to_owned(), value.clone()),
@@ -140,14 +137,14 @@ pub trait Strategy: Send + Sync + 'static {
         &[]
     }
 
+    /// Paths of all that [`Strategy::field_value`] looks at: no more than these are decoded for it.
+    fn selected_parts(&self) -> &'static [&'static str] {
+        self.selectable_fields()
+    }
+
     /// Value of one of [`Strategy::selectable_fields`]; absent fields select as the empty string.
     fn field_value(&self, object: &Value, path: &str) -> String {
-        let pointer = format!("/{}", path.replace('.', "/"));
-        match object.pointer(&pointer) {
-            Some(Value::String(text)) => text.clone(),
-            Some(Value::Null) | None => String::new(),
-            Some(other) => other.to_string(),
-        }
+        selected_text(object, path)
     }
 
     /// Columns of this kind's `Table`.
@@ -174,5 +171,14 @@ pub trait Strategy: Send + Sync + 'static {
     /// `Warning:` headers that a write of this object deserves.
     fn warnings(&self, _object: &Value, _old: Option<&Value>) -> Vec<String> {
         Vec::new()
+    }
+}
+
+/// The value at a path such as `spec.type`, as selectors compare it; an absent one is empty.
+pub(crate) fn selected_text(object: &Value, path: &str) -> String {
+    match crate::object::field(object, path) {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
     }
 }

@@ -10,7 +10,7 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     decode,
-    object::{meta, set_condition, text},
+    object::{Pointer, meta, set_condition, text},
     registry::{self, Resource},
     resources::POD_DISRUPTION_BUDGETS,
     selector::LabelSelector,
@@ -154,13 +154,13 @@ async fn try_to_charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -
 }
 
 fn covers(budget: &Value, pod: &Value) -> bool {
-    let Some(selector) = budget.pointer("/spec/selector").filter(|selector| !selector.is_null()) else { return false };
+    let Some(selector) = budget.at("/spec/selector").filter(|selector| !selector.is_null()) else { return false };
     let labels = meta::get(pod, "labels").cloned().unwrap_or_else(|| json!({}));
     LabelSelector::from_value(selector).matches(&labels)
 }
 
 fn is_ready(pod: &Value) -> bool {
-    let conditions = pod.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
+    let conditions = pod.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
     conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
@@ -251,7 +251,7 @@ async fn mark(server: &ApiServer, request: &Request<'_>, pods: &'static Resource
     });
     let change = |mut pod: Value| {
         check_preconditions(&pod, options)?;
-        let mut conditions = pod.pointer("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
+        let mut conditions = pod.at("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
         conditions.retain(|condition| condition["type"] != "DisruptionTarget");
         let mut condition = condition.clone();
         condition["observedGeneration"] = pod["metadata"]["generation"].clone();

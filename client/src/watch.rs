@@ -89,7 +89,7 @@ impl WatchStream {
     /// Cancellation-safe: what has arrived stays in the buffer.
     pub async fn next(&mut self) -> Result<Option<WatchEvent>, Error> {
         loop {
-            if let Some(end) = self.buffer[self.scanned..].iter().position(|byte| *byte == b'\n') {
+            if let Some(end) = memchr::memchr(b'\n', &self.buffer[self.scanned..]) {
                 let line = self.buffer.split_to(self.scanned + end + 1).freeze();
                 self.scanned = 0;
                 if line.iter().all(u8::is_ascii_whitespace) {

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 
 use super::Conversion;
-use crate::object::text;
+use crate::object::{Pointer, text};
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
@@ -133,7 +133,7 @@ impl Conversion for AutoscalerConversion {
             take(&mut stored, "status", "currentMetrics").filter(|seen| seen.as_array().is_some_and(|seen| !seen.is_empty()))
         {
             let cpu = seen.as_array().into_iter().flatten().filter(|metric| is_cpu(metric));
-            for value in cpu.filter_map(|metric| metric.pointer("/resource/current/averageUtilization")) {
+            for value in cpu.filter_map(|metric| metric.at("/resource/current/averageUtilization")) {
                 stored["status"]["currentCPUUtilizationPercentage"] = value.clone();
             }
             saved.push((CURRENT_METRICS, each(&seen, Half::Current, to_v1).into()));
@@ -196,7 +196,7 @@ fn to_v1(metric: &Value, half: Half) -> Value {
         let Some(from) = metric.get(source) else { continue };
         let mut to = Map::new();
         for (v2, v1) in pairs.iter().filter(|(v2, _)| half.takes(v2)) {
-            if let Some(value) = from.pointer(v2) {
+            if let Some(value) = from.at(v2) {
                 to.insert((*v1).to_owned(), value.clone());
             }
         }

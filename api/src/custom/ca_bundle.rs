@@ -5,6 +5,8 @@
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
 
+use crate::object::Pointer;
+
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
@@ -12,7 +14,7 @@ const DASHES: &str = "-----";
 /// What is wrong with the authority in a `spec.conversion`; without one there is nothing wrong.
 #[must_use]
 pub fn problem(conversion: &Value) -> Option<String> {
-    let bundle = conversion.pointer("/webhook/clientConfig/caBundle")?.as_str().filter(|bundle| !bundle.is_empty())?;
+    let bundle = conversion.at("/webhook/clientConfig/caBundle")?.as_str().filter(|bundle| !bundle.is_empty())?;
     let bundle = BASE64_STANDARD.decode(bundle).unwrap_or_default();
     let text = String::from_utf8_lossy(&bundle);
     let (mut rest, mut first_problem) = (&*text, None);

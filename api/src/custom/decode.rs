@@ -5,11 +5,13 @@
 
 use serde_json::{Map, Value};
 
-use super::{definition::Version, outcome::child, prune, schema::Schema};
+use super::{definition::Version, prune, schema::Schema};
 use crate::{
-    decode::{self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error, walk_value},
+    decode::{self, Decoded, Dialect, FieldValidation, Findings, go_syntax_error, go_value, strict_error, walk_value},
     field::FieldError,
+    kinds::common::items_mut,
     object::meta,
+    path::Path,
     schema::{self, Type},
     status::Status,
 };
@@ -107,7 +109,7 @@ pub fn clean(object: &mut Value, version: &Version, nulls: Nulls, mut notes: Vec
                 prune::prune_nulls(object, schema);
             }
         }
-        embedded(object, schema, "", &mut unknown)?;
+        embedded(object, schema, &Path::ROOT, &mut unknown)?;
     }
     notes.extend(unknown.into_iter().map(|path| format!("unknown field \"{path}\"")));
     notes.truncate(FINDINGS_MAX);
@@ -123,7 +125,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
     if !metadata.is_object() {
         return Err(format!("json: cannot unmarshal {} into Go value of type v1.ObjectMeta", go_value(metadata)));
     }
-    let (cleaned, findings) = walk_value(metadata.take(), type_, Dialect::Json);
+    let (cleaned, findings) = walk_metadata(metadata.take(), type_);
     if let Some(error) = findings.error {
         return Err(error);
     }
@@ -135,8 +137,19 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
     Ok(findings.strict.iter().filter_map(strip).collect())
 }
 
+/// Sets of owned fields stay as they are, and are most of the metadata: they are spared the walk.
+fn walk_metadata(mut metadata: Value, type_: &'static Type) -> (Value, Findings) {
+    fn sets(metadata: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
+        items_mut(metadata, "/managedFields").filter_map(|entry| entry.get_mut("fieldsV1")?.as_object_mut())
+    }
+    let spared: Vec<_> = sets(&mut metadata).map(std::mem::take).collect();
+    let (mut cleaned, findings) = walk_value(metadata, type_, Dialect::Json);
+    sets(&mut cleaned).zip(spared).for_each(|(place, set)| *place = set);
+    (cleaned, findings)
+}
+
 /// What makes an object inside the object one: what it is must be said in words, and its metadata is as every object's.
-fn inner_object(object: &mut Map<String, Value>, path: &str, unknown: &mut Vec<String>) -> Result<(), String> {
+fn inner_object(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     for name in ["apiVersion", "kind"] {
         if let Some(other) = object.get(name).filter(|said| !said.is_string()) {
             return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string").to_string());
@@ -158,7 +171,7 @@ fn inner_object(object: &mut Map<String, Value>, path: &str, unknown: &mut Vec<S
 }
 
 /// Objects inside the object.
-fn embedded(value: &mut Value, schema: &Schema, path: &str, unknown: &mut Vec<String>) -> Result<(), String> {
+fn embedded(value: &mut Value, schema: &Schema, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
@@ -166,14 +179,13 @@ fn embedded(value: &mut Value, schema: &Schema, path: &str, unknown: &mut Vec<St
             }
             for (name, value) in map.iter_mut() {
                 let Some(field) = schema.member(name) else { continue };
-                let step = if schema.properties.contains_key(name) { child(path, name) } else { format!("{path}[{name}]") };
-                embedded(value, field, &step, unknown)?;
+                embedded(value, field, &schema.step(path, name), unknown)?;
             }
         }
         Value::Array(items) => {
             let Some(item_schema) = &schema.items else { return Ok(()) };
             for (index, item) in items.iter_mut().enumerate() {
-                embedded(item, item_schema, &format!("{path}[{index}]"), unknown)?;
+                embedded(item, item_schema, &Path::Index(path, index), unknown)?;
             }
         }
         _ => {}
@@ -185,7 +197,7 @@ fn embedded(value: &mut Value, schema: &Schema, path: &str, unknown: &mut Vec<St
 pub fn clean_embedded(value: &mut Value, schema: &Schema) {
     // Once mended, nothing is left that could be refused.
     for _ in 0..2 {
-        if embedded(value, schema, "", &mut Vec::new()).is_ok() {
+        if embedded(value, schema, &Path::ROOT, &mut Vec::new()).is_ok() {
             return;
         }
         mend_embedded(value, schema);

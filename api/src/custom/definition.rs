@@ -3,7 +3,10 @@
 //! In: the stored object. Out: [`Definition`] with a [`Version`] for each version. Of the hundreds of definitions that a cluster may
 //! have few are in use at a time: schemas are parsed and rules compiled when they are first needed.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU32, Ordering},
+};
 
 use serde_json::{Value, json};
 
@@ -14,10 +17,12 @@ use super::{
     schema::Schema,
     versions::rank,
 };
-use crate::object::{meta, text};
+use crate::object::{Pointer, meta, text};
 
 /// Finalizer of a definition: its objects go before it does.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+static NEXT_SERIAL: AtomicU32 = AtomicU32::new(1);
 
 /// Names under which a kind is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +71,8 @@ pub struct Definition {
 /// One version.
 #[derive(Debug)]
 pub struct Version {
+    /// Tells it from each other version that this process has read, and from itself before its definition changed; never 0.
+    pub serial: u32,
     /// Such as `v1`.
     pub name: String,
     /// Whether it is served.
@@ -119,7 +126,7 @@ pub struct Column {
 }
 
 fn texts(value: &Value, pointer: &str) -> Vec<String> {
-    let items = value.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
+    let items = value.at(pointer).and_then(Value::as_array).into_iter().flatten();
     items.filter_map(|item| item.as_str().map(str::to_owned)).collect()
 }
 
@@ -158,7 +165,7 @@ impl Names {
 /// Whether a condition of a definition is true.
 #[must_use]
 pub fn has_condition(object: &Value, type_: &str) -> bool {
-    let conditions = object.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
+    let conditions = object.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
     conditions.into_iter().any(|condition| condition["type"] == type_ && condition["status"] == "True")
 }
 
@@ -175,8 +182,8 @@ impl Definition {
     pub fn parse_after(object: &Value, before: Option<&Self>) -> Self {
         let (uid, generation) = (meta::uid(object), meta::generation(object));
         let before = before.filter(|before| generation > 0 && before.generation == generation && before.uid == uid);
-        let accepted = object.pointer("/status/acceptedNames").unwrap_or(&Value::Null);
-        let spec = object.pointer("/spec").unwrap_or(&Value::Null);
+        let accepted = object.at("/status/acceptedNames").unwrap_or(&Value::Null);
+        let spec = object.at("/spec").unwrap_or(&Value::Null);
         let accepted = Names::parse(accepted);
         let requested = Names::parse(&spec["names"]);
         let group = text(spec, "/group");
@@ -269,13 +276,13 @@ impl Version {
     /// `spec`: the definition's. `best`: the version that should be used.
     fn parse(version: &Value, spec: &Value, best: &str) -> Self {
         let (name, group, kind) = (text(version, "/name"), text(spec, "/group"), text(spec, "/names/kind"));
-        let schema = version.pointer("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
+        let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
         let told = version["deprecationWarning"].as_str().map(str::to_owned);
         let usual = || {
             let better = if rank(best) < rank(name) { format!("; use {group}/{best} {kind}") } else { String::new() };
             format!("{group}/{name} {kind} is deprecated{better}")
         };
-        let scale = version.pointer("/subresources/scale").filter(|scale| scale.is_object()).map(|scale| Scale {
+        let scale = version.at("/subresources/scale").filter(|scale| scale.is_object()).map(|scale| Scale {
             spec_replicas: pointer(text(scale, "/specReplicasPath")),
             status_replicas: pointer(text(scale, "/statusReplicasPath")),
             label_selector: Some(text(scale, "/labelSelectorPath"))
@@ -293,6 +300,7 @@ impl Version {
         // As in Kubernetes, one that cannot be read ends the table.
         let columns = columns.into_iter().flatten().map_while(Column::parse).collect();
         Self {
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             name: name.to_owned(),
             served: version["served"] == true,
             storage: version["storage"] == true,
@@ -301,7 +309,7 @@ impl Version {
             is_open: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
             rules: OnceLock::new(),
-            has_status: version.pointer("/subresources/status").is_some_and(Value::is_object),
+            has_status: version.at("/subresources/status").is_some_and(Value::is_object),
             scale,
             columns,
             selectable_fields: selectable.collect(),

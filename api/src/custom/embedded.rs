@@ -2,26 +2,24 @@
 
 use serde_json::{Map, Value};
 
-use super::{
-    outcome::{ERRORS_MAX, child},
-    schema::Schema,
-};
+use super::{outcome::ERRORS_MAX, schema::Schema};
 use crate::{
     field::FieldError,
     names,
     object::{self, meta},
+    path::Path,
 };
 
 /// Mistakes in what makes them objects.
 #[must_use]
 pub fn validate_embedded(value: &Value, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    look(value, schema, "", &mut errors);
+    look(value, schema, &Path::ROOT, &mut errors);
     errors.truncate(ERRORS_MAX);
     errors
 }
 
-fn look(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
+fn look(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
@@ -29,24 +27,23 @@ fn look(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<FieldError>
             }
             for (name, value) in map {
                 if let Some(field) = schema.member(name) {
-                    let step = if schema.properties.contains_key(name) { child(path, name) } else { format!("{path}[{name}]") };
-                    look(value, field, &step, errors);
+                    look(value, field, &schema.step(path, name), errors);
                 }
             }
         }
         Value::Array(items) => {
             let Some(schema) = &schema.items else { return };
             for (index, item) in items.iter().enumerate() {
-                look(item, schema, &format!("{path}[{index}]"), errors);
+                look(item, schema, &Path::Index(path, index), errors);
             }
         }
         _ => {}
     }
 }
 
-fn check(object: &Value, fields: &Map<String, Value>, path: &str, errors: &mut Vec<FieldError>) {
+fn check(object: &Value, fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     for name in ["apiVersion", "kind"] {
-        let field = child(path, name);
+        let field = &Path::Field(path, name);
         let mistake = match fields.get(name) {
             None => Some(FieldError::required(field, "")),
             Some(Value::String(text)) => wrong(name, text).map(|why| FieldError::invalid(field, &text.as_str().into(), why)),
@@ -61,7 +58,8 @@ fn check(object: &Value, fields: &Map<String, Value>, path: &str, errors: &mut V
             .extend(names::path_segment(name).into_iter().map(|why| FieldError::invalid("metadata.name", &name.into(), why)));
     }
     object::validate_maps(object, &mut of_metadata);
-    errors.extend(of_metadata.into_iter().map(|error| FieldError { field: child(path, &error.field), ..error }));
+    errors
+        .extend(of_metadata.into_iter().map(|error| FieldError { field: Path::Field(path, &error.field).to_string(), ..error }));
 }
 
 fn wrong(field: &str, text: &str) -> Option<String> {

@@ -4,28 +4,24 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::{
-    outcome::{ERRORS_MAX, child},
-    schema::Schema,
-};
-use crate::field::FieldError;
+use super::{outcome::ERRORS_MAX, schema::Schema};
+use crate::{field::FieldError, path::Path};
 
 /// Duplicates in lists that are sets or maps.
 #[must_use]
 pub fn validate_lists(value: &Value, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    lists(value, schema, "", &mut errors);
+    lists(value, schema, &Path::ROOT, &mut errors);
     errors.truncate(ERRORS_MAX);
     errors
 }
 
-fn lists(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
+fn lists(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     match value {
         Value::Object(map) => {
             for (name, value) in map {
                 if let Some(field) = schema.member(name) {
-                    let step = if schema.properties.contains_key(name) { child(path, name) } else { format!("{path}[{name}]") };
-                    lists(value, field, &step, errors);
+                    lists(value, field, &schema.step(path, name), errors);
                 }
             }
         }
@@ -33,7 +29,7 @@ fn lists(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<FieldError
             unique(items, schema, path, errors);
             if let Some(schema) = &schema.items {
                 for (index, item) in items.iter().enumerate() {
-                    lists(item, schema, &format!("{path}[{index}]"), errors);
+                    lists(item, schema, &Path::Index(path, index), errors);
                 }
             }
         }
@@ -41,13 +37,13 @@ fn lists(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<FieldError
     }
 }
 
-fn unique(items: &[Value], schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
+fn unique(items: &[Value], schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     let keys: Vec<Value> = match schema.list_type.as_str() {
         "set" => items.to_vec(),
         "map" => {
             if let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
                 let detail = "must be an object for an array of list-type map";
-                return errors.push(FieldError::invalid(format!("{path}[{index}]"), &items[index], detail));
+                return errors.push(FieldError::invalid(&Path::Index(path, index), &items[index], detail));
             }
             items.iter().map(|item| identity(item, &schema.list_map_keys)).collect()
         }
@@ -59,7 +55,7 @@ fn unique(items: &[Value], schema: &Schema, path: &str, errors: &mut Vec<FieldEr
         *times += 1;
         // Of what is there more often only the second one is told.
         if *times == 2 {
-            errors.push(FieldError::duplicate(format!("{path}[{index}]"), key));
+            errors.push(FieldError::duplicate(&Path::Index(path, index), key));
         }
     }
 }

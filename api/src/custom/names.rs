@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::{approval, ca_bundle, definition::Names, structural};
-use crate::object::set_condition;
+use crate::object::{Pointer, set_condition};
 
 /// Names that are taken in a group.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +65,7 @@ fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<
 #[must_use]
 pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
     let mut next = object.clone();
-    let accepted = Names::parse(object.pointer("/status/acceptedNames").unwrap_or(&Value::Null));
+    let accepted = Names::parse(object.at("/status/acceptedNames").unwrap_or(&Value::Null));
     let (names, problem) = accept(&Names::parse(&object["spec"]["names"]), &accepted, taken);
     match &problem {
         Some((reason, message)) => set_condition(&mut next, "NamesAccepted", "False", reason, message, now),

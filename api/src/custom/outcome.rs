@@ -2,17 +2,16 @@
 
 use serde_json::{Value, json};
 
-use crate::field::{ErrorType, FieldError};
+use crate::{
+    field::{ErrorType, FieldError},
+    path::Path,
+};
 
 /// Errors that are collected at most.
 pub(super) const ERRORS_MAX: usize = 100;
 
-pub(super) fn child(path: &str, name: &str) -> String {
-    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
-}
-
-pub(super) fn at_root(path: &str) -> String {
-    if path.is_empty() { "<nil>".to_owned() } else { path.to_owned() }
+pub(super) fn at_root(path: &Path<'_>) -> String {
+    if path.is_empty() { "<nil>".to_owned() } else { path.to_string() }
 }
 
 /// The field of a value that was judged by itself, as the object that it lies in names it.
@@ -24,14 +23,14 @@ pub(super) fn within(path: &str, field: &str) -> String {
     }
 }
 
-pub(super) fn error(type_: ErrorType, path: &str, value: Value, detail: String) -> FieldError {
+pub(super) fn error(type_: ErrorType, path: &Path<'_>, value: Value, detail: String) -> FieldError {
     let invalid = FieldError::invalid(at_root(path), &value, detail);
     FieldError { type_, ..invalid }
 }
 
 /// A mistake that is said of no field.
 pub(super) fn general(detail: String) -> FieldError {
-    error(ErrorType::Invalid, "", json!(""), detail)
+    error(ErrorType::Invalid, &Path::ROOT, json!(""), detail)
 }
 
 /// What looking at a value came to.

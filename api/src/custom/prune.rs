@@ -6,6 +6,7 @@
 use serde_json::Value;
 
 use super::schema::{Additional, Schema};
+use crate::path::Path;
 
 /// Unknown fields that are collected at most.
 const UNKNOWN_MAX: usize = 100;
@@ -13,69 +14,48 @@ const UNKNOWN_MAX: usize = 100;
 /// Prunes a value. `is_resource`: kind, apiVersion and metadata belong to it whatever the schema says.
 /// `unknown` collects the paths of what is taken out, where somebody wants to know.
 pub fn prune(value: &mut Value, schema: &Schema, is_resource: bool, unknown: Option<&mut Vec<String>>) {
-    let mut walk = Walk { path: Vec::new(), unknown };
-    walk.value(value, Some(schema), is_resource, false);
+    Walk { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
 }
 
 struct Walk<'a> {
-    path: Vec<String>,
     unknown: Option<&'a mut Vec<String>>,
 }
 
 impl Walk<'_> {
     /// Without a schema nothing is known of the value: an object loses all of its fields. `is_open`: one that is an item of a
     /// list of unknown fields keeps them.
-    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, is_resource: bool, is_open: bool) {
+    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, path: &Path<'_>, is_resource: bool, is_open: bool) {
         let is_open = is_open || schema.is_some_and(|schema| schema.preserve_unknown_fields);
+        let is_embedded = |known: Option<&Schema>| known.is_some_and(|known| known.embedded_resource);
         match value {
-            Value::Object(map) => {
-                let names: Vec<String> = map.keys().cloned().collect();
-                for name in names {
-                    if is_resource && matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
-                        continue;
-                    }
-                    match schema.and_then(|schema| values_of(schema, &name)) {
-                        Some(known) => {
-                            if let Some(inner) = map.get_mut(&name) {
-                                self.path.push(name.clone());
-                                self.value(inner, known, known.is_some_and(|known| known.embedded_resource), false);
-                                self.path.pop();
-                            }
-                        }
-                        None if is_open => {}
-                        None => {
-                            map.remove(&name);
-                            self.note(&name);
-                        }
-                    }
+            Value::Object(map) => map.retain(|name, inner| {
+                if is_resource && matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
+                    return true;
                 }
-            }
+                let (known, path) = (schema.and_then(|schema| values_of(schema, name)), Path::Field(path, name));
+                match known {
+                    Some(known) => self.value(inner, known, &path, is_embedded(known), false),
+                    None if is_open => {}
+                    None => self.note(&path),
+                }
+                known.is_some() || is_open
+            }),
             Value::Array(items) => {
                 let known = schema.and_then(|schema| schema.items.as_deref());
                 if known.is_none() && is_open {
                     return;
                 }
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.path.push(format!("[{index}]"));
-                    self.value(item, known, known.is_some_and(|known| known.embedded_resource), is_open);
-                    self.path.pop();
+                    self.value(item, known, &Path::Index(path, index), is_embedded(known), is_open);
                 }
             }
             _ => {}
         }
     }
 
-    fn note(&mut self, name: &str) {
-        let Some(unknown) = &mut self.unknown else { return };
-        if unknown.len() < UNKNOWN_MAX {
-            let mut path = String::new();
-            for step in self.path.iter().map(String::as_str).chain([name]) {
-                if !path.is_empty() && !step.starts_with('[') {
-                    path.push('.');
-                }
-                path.push_str(step);
-            }
-            unknown.push(path);
+    fn note(&mut self, path: &Path<'_>) {
+        if let Some(unknown) = self.unknown.as_mut().filter(|unknown| unknown.len() < UNKNOWN_MAX) {
+            unknown.push(path.to_string());
         }
     }
 }

@@ -165,6 +165,7 @@ fn entry(definition: &Definition, version: &Version, strategy: &'static dyn Stra
         prefix: format!("/registry/{}/{}/", definition.group, names.plural),
         stored_as: key,
         conversion: None,
+        type_: None.into(),
     }
 }
 

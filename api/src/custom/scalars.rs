@@ -7,9 +7,12 @@ use super::{
     outcome::{Outcome, at_root, error, general},
     schema::{Checks, Schema},
 };
-use crate::field::{ErrorType, FieldError};
+use crate::{
+    field::{ErrorType, FieldError},
+    path::Path,
+};
 
-pub(super) fn check_choice(value: &Value, checks: &Checks, path: &str) -> Option<FieldError> {
+pub(super) fn check_choice(value: &Value, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     if checks.enum_.is_empty() || checks.enum_.iter().any(|allowed| !value.is_null() && same(allowed, value)) {
         return None;
     }
@@ -28,7 +31,7 @@ fn same(left: &Value, right: &Value) -> bool {
 }
 
 /// The first restriction that a text breaks.
-pub(super) fn check_text(text: &str, checks: &Checks, path: &str) -> Option<FieldError> {
+pub(super) fn check_text(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     let length = text.chars().count() as u64;
     if let Some(max) = checks.max_length.filter(|max| length > *max) {
         return Some(FieldError::too_long(at_root(path), usize::try_from(max).unwrap_or(usize::MAX)));
@@ -43,12 +46,12 @@ pub(super) fn check_text(text: &str, checks: &Checks, path: &str) -> Option<Fiel
     Some(error(ErrorType::Invalid, path, text.into(), detail))
 }
 
-pub(super) fn check_format(text: &str, checks: &Checks, path: &str) -> Option<FieldError> {
+pub(super) fn check_format(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     let detail = || format!("{path} in body must be of type {}: {text:?}", checks.format);
     (!formats::is_valid(&checks.format, text)).then(|| error(ErrorType::TypeInvalid, path, text.into(), detail()))
 }
 
-pub(super) fn check_number(value: &Value, schema: &Schema, path: &str) -> Outcome {
+pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> Outcome {
     let (mut outcome, checks) = (Outcome { fits: 1, ..Outcome::default() }, &schema.checks);
     let Some(number) = value.as_f64() else { return outcome };
     let broken = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
@@ -87,7 +90,7 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &str) -> Outcom
 
 /// A number of a schema as a value is compared with it, and what is said of one that is no number of the schema's type. Others
 /// lose their fraction beside whole numbers.
-fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &str) -> (f64, Option<FieldError>) {
+fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &Path<'_>) -> (f64, Option<FieldError>) {
     let mistake = out_of_range(name, whole(limit), schema, path);
     (if mistake.is_none() && value.is_i64() { limit.trunc() } else { limit }, mistake)
 }
@@ -110,7 +113,7 @@ fn whole(number: f64) -> Option<i128> {
 }
 
 /// What is said of an integer that is none, or too large.
-fn out_of_range(name: &str, whole: Option<i128>, schema: &Schema, path: &str) -> Option<FieldError> {
+fn out_of_range(name: &str, whole: Option<i128>, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
     if schema.type_ != "integer" {
         return None;
     }

@@ -9,7 +9,7 @@ use kontiki_cel::{Expression, compile_expression};
 use serde_json::{Map, Value, json};
 
 use super::formats;
-use crate::internal;
+use crate::{internal, path::Path};
 
 /// One level of a schema.
 #[derive(Clone, Debug, Default)]
@@ -192,6 +192,11 @@ impl Schema {
         if let Additional::Schema(values) = &mut self.additional {
             values.open_to_applies();
         }
+    }
+
+    /// The way to a field: a property, or one of the map's values.
+    pub(super) fn step<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
+        if self.properties.contains_key(name) { Path::Field(path, name) } else { Path::Key(path, name) }
     }
 
     /// Schema of a field: a property, or the map's values.

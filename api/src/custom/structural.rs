@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 use super::schema::{Additional, Checks, Schema};
-use crate::field::FieldError;
+use crate::{field::FieldError, object::Pointer};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
@@ -238,7 +238,7 @@ pub fn condition_message(spec: &Value) -> Option<String> {
         errors.push(FieldError::invalid("spec.preserveUnknownFields", &true.into(), "must be false"));
     }
     for (index, version) in spec["versions"].as_array().into_iter().flatten().enumerate() {
-        if let Some(schema) = version.pointer("/schema/openAPIV3Schema").filter(|schema| schema.is_object()) {
+        if let Some(schema) = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object()) {
             errors.extend(validate(&format!("spec.versions[{index}].schema.openAPIV3Schema"), &Schema::parse(schema)));
         }
     }

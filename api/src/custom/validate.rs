@@ -7,11 +7,14 @@ use serde_json::Value;
 
 use super::{
     lists::{ItemsBefore, is_unchanged},
-    outcome::{ERRORS_MAX, Outcome, child, error, general},
+    outcome::{ERRORS_MAX, Outcome, error, general},
     scalars::{check_choice, check_format, check_number, check_text},
     schema::{Additional, Checks, Schema},
 };
-use crate::field::{ErrorType, FieldError};
+use crate::{
+    field::{ErrorType, FieldError},
+    path::Path,
+};
 
 /// The largest whole number after which floating-point numbers leave some out.
 const WHOLE_MAX: f64 = 9_007_199_254_740_991.0;
@@ -33,17 +36,17 @@ pub fn type_of(value: &Value) -> &'static str {
 /// Restrictions that the value breaks. What is as it was under `old` may stay so, however narrow the schema has become.
 #[must_use]
 pub fn validate(value: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
-    let errors = check(value, None, schema, "").errors;
-    if errors.is_empty() || old.is_none() { errors } else { check(value, old, schema, "").errors }
+    let errors = check(value, None, schema, &Path::ROOT).errors;
+    if errors.is_empty() || old.is_none() { errors } else { check(value, old, schema, &Path::ROOT).errors }
 }
 
-fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &str) -> Outcome {
+fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let outcome = restrictions(value, old, schema, path);
     let is_old = !outcome.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
     if is_old { Outcome::default() } else { outcome }
 }
 
-fn restrictions(value: &Value, old: Option<&Value>, schema: &Schema, path: &str) -> Outcome {
+fn restrictions(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let (mut outcome, checks) = (Outcome::default(), &schema.checks);
     let choice = || Outcome::of(check_choice(value, checks, path));
     let type_ = || {
@@ -79,7 +82,7 @@ fn restrictions(value: &Value, old: Option<&Value>, schema: &Schema, path: &str)
     outcome
 }
 
-fn check_type(value: &Value, schema: &Schema, path: &str) -> Option<FieldError> {
+fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
     let (found, format) = (type_of(value), schema.format());
     let fits = match (schema.type_.as_str(), found) {
         (_, "null") => schema.nullable || schema.type_.is_empty() && !schema.int_or_string,
@@ -105,7 +108,7 @@ fn is_whole(value: &Value) -> bool {
     value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= WHOLE_MAX)
 }
 
-fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &str) -> Outcome {
+fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let (mut outcome, checks, count) = (Outcome { fits: 1, ..Outcome::default() }, &schema.checks, items.len() as u64);
     if let Some(inner) = &schema.items {
         let before = old.filter(|_| schema.list_type == "map").map(|old| ItemsBefore::new(old, &schema.list_map_keys));
@@ -114,7 +117,7 @@ fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &str
                 break;
             }
             let old = before.as_ref().and_then(|before| before.find(item));
-            outcome.merge(check(item, old, inner, &format!("{path}[{index}]")));
+            outcome.merge(check(item, old, inner, &Path::Index(path, index)));
         }
     }
     if let Some(min) = checks.min_items.filter(|min| count < *min) {
@@ -127,12 +130,12 @@ fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &str
     outcome
 }
 
-fn too_many(path: &str, count: u64, max: u64) -> FieldError {
+fn too_many(path: &Path<'_>, count: u64, max: u64) -> FieldError {
     let items = if max == 1 { "item" } else { "items" };
     error(ErrorType::TooMany, path, count.into(), format!("must have at most {max} {items}"))
 }
 
-fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schema: &Schema, path: &str) -> Outcome {
+fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let (mut outcome, checks, count) = (Outcome::default(), &schema.checks, map.len() as u64);
     if let Some(min) = checks.min_properties.filter(|min| count < *min) {
         let detail = format!("{path} in body should have at least {min} properties");
@@ -146,13 +149,13 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
         let is_type = path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind");
         let old = old.filter(|_| !is_type).and_then(|old| old.get(name));
         match (schema.properties.get(name), &schema.additional) {
-            (Some(field), _) => outcome.merge(check(value, old, field, &child(path, name))),
-            (None, Additional::Schema(values)) => outcome.merge(check(value, old, values, &child(path, name))),
+            (Some(field), _) => outcome.merge(check(value, old, field, &Path::Field(path, name))),
+            (None, Additional::Schema(values)) => outcome.merge(check(value, old, values, &Path::Field(path, name))),
             (None, Additional::Unset | Additional::Any(_)) => {}
         }
     }
     for name in checks.required.iter().filter(|name| !map.contains_key(*name)) {
-        outcome.add(FieldError::required(child(path, name), ""));
+        outcome.add(FieldError::required(&Path::Field(path, name), ""));
     }
     outcome
 }
@@ -163,7 +166,7 @@ fn best(failures: Vec<Outcome>) -> Outcome {
     failures.into_iter().reduce(first_of_best).unwrap_or_default()
 }
 
-fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path: &str) -> Outcome {
+fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path: &Path<'_>) -> Outcome {
     let mut outcome = Outcome { fits: 1, ..Outcome::default() };
     let judge = |schemas: &[Schema]| -> (Vec<Outcome>, Vec<Outcome>) {
         schemas.iter().map(|schema| check(value, old, schema, path)).partition(|outcome| outcome.errors.is_empty())

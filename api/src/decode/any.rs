@@ -3,7 +3,9 @@
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Number, Value, map::Entry};
+
+use crate::path::Path;
 
 /// Findings that are collected at most.
 const FINDINGS_MAX: usize = 100;
@@ -17,14 +19,14 @@ const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
 pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
     let mut duplicates = Vec::new();
     let mut parser = serde_json::Deserializer::from_slice(text);
-    let value = Walk { duplicates: &mut duplicates, path: &mut String::new() }.deserialize(&mut parser)?;
+    let value = Walk { duplicates: &mut duplicates, path: Path::ROOT }.deserialize(&mut parser)?;
     parser.end()?;
     Ok((value, duplicates))
 }
 
 struct Walk<'a> {
     duplicates: &'a mut Vec<String>,
-    path: &'a mut String,
+    path: Path<'a>,
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
@@ -72,32 +74,27 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
-        let length = self.path.len();
-        loop {
-            self.path.push_str(&format!("[{}]", items.len()));
-            let next = sequence.next_element_seed(Walk { duplicates: &mut *self.duplicates, path: &mut *self.path });
-            self.path.truncate(length);
-            match next? {
-                Some(item) => items.push(item),
-                None => return Ok(Value::Array(items)),
-            }
+        while let Some(item) =
+            sequence.next_element_seed(Walk { duplicates: self.duplicates, path: Path::Index(&self.path, items.len()) })?
+        {
+            items.push(item);
         }
+        Ok(Value::Array(items))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
-        let length = self.path.len();
         while let Some(name) = map.next_key::<String>()? {
-            if length > 0 {
-                self.path.push('.');
+            let value = map.next_value_seed(Walk { duplicates: self.duplicates, path: Path::Field(&self.path, &name) })?;
+            match members.entry(name) {
+                Entry::Vacant(place) => drop(place.insert(value)),
+                Entry::Occupied(mut place) => {
+                    if self.duplicates.len() < FINDINGS_MAX {
+                        self.duplicates.push(format!("duplicate field \"{}\"", Path::Field(&self.path, place.key())));
+                    }
+                    place.insert(value);
+                }
             }
-            self.path.push_str(&name);
-            let value = map.next_value_seed(Walk { duplicates: &mut *self.duplicates, path: &mut *self.path });
-            if members.contains_key(&name) && self.duplicates.len() < FINDINGS_MAX {
-                self.duplicates.push(format!("duplicate field \"{}\"", self.path));
-            }
-            self.path.truncate(length);
-            members.insert(name, value?);
         }
         Ok(Value::Object(members))
     }

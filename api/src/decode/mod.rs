@@ -11,7 +11,7 @@ mod syntax;
 mod walk;
 mod words;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::object::text;
 use crate::registry::{Resource, Subresource};
@@ -23,7 +23,7 @@ pub(crate) use scalar::is_zero;
 pub use scalar::read_time;
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
-pub(crate) use walk::{walk_text, walk_value};
+pub(crate) use walk::{Findings, walk_changes, walk_text, walk_value};
 pub(crate) use words::go_value;
 pub use words::not_an_object;
 
@@ -107,8 +107,22 @@ pub struct Decoded {
 pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
     let unrecognized =
         |error: String| unrecognized(expected.kind, body, &format!("couldn't get version/kind; json parse error: {error}"));
-    let (value, findings) = walk_text(body, expected.type_).map_err(unrecognized)?;
-    let mut object = value;
+    judge(walk_text(body, expected.type_).map_err(unrecognized)?, expected, validation)
+}
+
+/// The same for a body that was an object in another encoding.
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_object(object: Map<String, Value>, expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
+    judge(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
+}
+
+fn judge(
+    (mut object, findings): (Value, Findings),
+    expected: Expected<'_>,
+    validation: FieldValidation,
+) -> Result<Decoded, Status> {
     check_kind(&mut object, expected)?;
     if let Some(error) = findings.error {
         return Err(cannot_be_handled(&object, expected, &error));
@@ -138,10 +152,10 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
         return Err(Status::internal_error("no type for DeleteOptions"));
     };
     if body.is_empty() {
-        return Ok(Value::Object(serde_json::Map::new()));
+        return Ok(Value::Object(Map::new()));
     }
     if body.trim_ascii() == b"null" {
-        return Ok(Value::Object(serde_json::Map::new()));
+        return Ok(Value::Object(Map::new()));
     }
     let unread = |error: String| Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"));
     let (object, findings) = walk_text(body, type_).map_err(unread)?;

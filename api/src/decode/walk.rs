@@ -5,7 +5,7 @@
 //! and maps that the type does not require, zero values that say no more than absence. What it always
 //! writes is there. So equal objects have equal bytes, and defaults and validation see what Kubernetes' do.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
@@ -15,7 +15,10 @@ use super::{
     syntax::go_syntax_error,
     words::{converter_mismatch, embedded, go_number, go_type_of_field, go_value},
 };
-use crate::schema::{self, Field, Scalar, Shape, Type};
+use crate::{
+    path::Path,
+    schema::{self, Field, Scalar, Shape, Type},
+};
 
 /// More findings than this are not collected.
 const FINDINGS_MAX: usize = 100;
@@ -41,8 +44,6 @@ pub(crate) struct Findings {
 struct Context {
     dialect: Dialect,
     findings: Findings,
-    /// Where the walk is, such as `spec.containers[0].name`.
-    path: String,
     /// The fields on the way, for type errors.
     fields: Vec<&'static str>,
     /// The innermost type, for type errors.
@@ -58,7 +59,7 @@ struct Context {
 pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Findings), String> {
     let mut parser = serde_json::Deserializer::from_slice(text);
     let mut context = Context::new(Dialect::Json, type_);
-    let walked = Walk { context: &mut context, shape: &Shape::Any, root: Some(type_), objects: None }
+    let walked = Walk { context: &mut context, path: Path::ROOT, shape: &Shape::Any, root: Some(type_), objects: None }
         .deserialize(&mut parser)
         .and_then(|value| parser.end().map(|()| value))
         .map_err(|error| go_syntax_error(&error, text))?;
@@ -74,7 +75,8 @@ pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Fin
 /// Checks and cleans a value that was decoded before.
 pub(crate) fn walk_value(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
     let mut context = Context::new(dialect, type_);
-    let walked = Walk { context: &mut context, shape: &Shape::Any, root: Some(type_), objects: None }.deserialize(value);
+    let walked =
+        Walk { context: &mut context, path: Path::ROOT, shape: &Shape::Any, root: Some(type_), objects: None }.deserialize(value);
     let mut findings = context.findings;
     match walked {
         Ok(Some(value)) => {
@@ -91,18 +93,46 @@ pub(crate) fn walk_value(value: Value, type_: &'static Type, dialect: Dialect) -
     }
 }
 
+/// The same for what a patch has made of an object that was checked and cleaned when it was stored: what is as it was is spared the
+/// walk, which builds everything anew. Most patches change a status or a label.
+pub(crate) fn walk_changes(mut value: Value, before: &Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
+    let unchanged = take_unchanged(&mut value, before);
+    let unchanged_metadata = value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));
+    let (mut value, findings) = walk_value(value, type_, dialect);
+    if let Some(members) = value.as_object_mut() {
+        members.extend(unchanged);
+    }
+    if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.extend(unchanged_metadata.into_iter().flatten());
+    }
+    (value, findings)
+}
+
+/// Takes the members out of an object that have parts and are as they were.
+fn take_unchanged(value: &mut Value, before: &Value) -> Vec<(String, Value)> {
+    let mut unchanged = Vec::new();
+    if let Some(members) = value.as_object_mut() {
+        members.retain(|name, member| {
+            let is_unchanged = (member.is_object() || member.is_array()) && before.get(name) == Some(member);
+            if is_unchanged {
+                unchanged.push((name.clone(), member.take()));
+            }
+            !is_unchanged
+        });
+    }
+    unchanged
+}
+
 impl Context {
     fn new(dialect: Dialect, type_: &'static Type) -> Self {
-        let (path, fields, owner) = (String::new(), Vec::new(), type_.short_name());
-        Self { dialect, findings: Findings::default(), path, fields, owner, quiet: false }
+        Self { dialect, findings: Findings::default(), fields: Vec::new(), owner: type_.short_name(), quiet: false }
     }
 
-    fn strict(&mut self, what: &str, name: &str) {
+    fn strict(&mut self, what: &str, path: &Path<'_>) {
         if self.quiet {
             return;
         }
-        let dot = if self.path.is_empty() { "" } else { "." };
-        let text = format!("{what} field \"{}{dot}{name}\"", self.path);
+        let text = format!("{what} field \"{path}\"");
         if self.findings.strict.len() < FINDINGS_MAX && !self.findings.strict.contains(&text) {
             self.findings.strict.push(text);
         }
@@ -112,18 +142,6 @@ impl Context {
         if self.findings.error.is_none() {
             self.findings.error = Some(text(self));
         }
-    }
-
-    /// Goes one step down, calls, and comes back.
-    fn below<R>(&mut self, step: &str, call: impl FnOnce(&mut Self) -> R) -> R {
-        let length = self.path.len();
-        if length > 0 {
-            self.path.push('.');
-        }
-        self.path.push_str(step);
-        let result = call(self);
-        self.path.truncate(length);
-        result
     }
 
     /// A value of a wrong type: `got` in JSON's words, `value` where numbers are quoted.
@@ -143,6 +161,7 @@ impl Context {
 
 struct Walk<'c> {
     context: &'c mut Context,
+    path: Path<'c>,
     shape: &'c Shape,
     /// The type of the whole object, at its root only.
     root: Option<&'static Type>,
@@ -243,12 +262,9 @@ impl<'de> Visitor<'de> for Walk<'_> {
         };
         let mut items = Vec::new();
         loop {
-            let length = self.context.path.len();
-            let _ = write!(self.context.path, "[{}]", items.len());
-            let walk = Walk { context: &mut *self.context, shape: item, root: None, objects: self.objects };
-            let next = sequence.next_element_seed(walk)?;
-            self.context.path.truncate(length);
-            match next {
+            let path = Path::Index(&self.path, items.len());
+            let walk = Walk { context: &mut *self.context, path, shape: item, root: None, objects: self.objects };
+            match sequence.next_element_seed(walk)? {
                 Some(value) => items.push(value.unwrap_or_else(|| zero(item))),
                 None => return Ok(Some(Value::Array(items))),
             }
@@ -265,15 +281,15 @@ impl<'de> Visitor<'de> for Walk<'_> {
                 while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
                 let object = Value::Object(Map::new());
                 // A quantity or time refuses an object in its own words.
-                let _ = Walk { context: self.context, shape: other, root: None, objects: None }.scalar(object);
+                let _ = Walk { shape: other, root: None, objects: None, ..self }.scalar(object);
                 return Ok(None);
             }
         };
         match type_ {
-            Some(type_) => walk_struct(self.context, type_, &mut map),
+            Some(type_) => walk_struct(self.context, &self.path, type_, &mut map),
             None => {
                 let item = if let Shape::Map(item) = self.shape { item.as_ref() } else { &Shape::Any };
-                walk_map(self.context, item, self.objects, &mut map)
+                walk_map(self.context, &self.path, item, self.objects, &mut map)
             }
         }
     }
@@ -281,15 +297,17 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
 fn walk_map<'de, A: MapAccess<'de>>(
     context: &mut Context,
+    outer: &Path<'_>,
     item: &Shape,
     objects: Option<&'static Type>,
     map: &mut A,
 ) -> Result<Option<Value>, A::Error> {
     let mut members = Map::new();
     while let Some(name) = map.next_key::<String>()? {
-        let value = context.below(&name, |context| map.next_value_seed(Walk { context, shape: item, root: None, objects }))?;
+        let path = Path::Field(outer, &name);
+        let value = map.next_value_seed(Walk { context, path, shape: item, root: None, objects })?;
         if members.contains_key(&name) {
-            context.strict("duplicate", &name);
+            context.strict("duplicate", &path);
         }
         members.insert(name, value.unwrap_or_else(|| zero(item)));
     }
@@ -298,36 +316,32 @@ fn walk_map<'de, A: MapAccess<'de>>(
 
 fn walk_struct<'de, A: MapAccess<'de>>(
     context: &mut Context,
+    outer: &Path<'_>,
     type_: &'static Type,
     map: &mut A,
 ) -> Result<Option<Value>, A::Error> {
-    let outer = std::mem::replace(&mut context.owner, type_.short_name());
+    let owner = std::mem::replace(&mut context.owner, type_.short_name());
     let (mut members, mut dropped) = (Map::new(), false);
     let mut seen = 0_u128;
     while let Some(name) = map.next_key::<String>()? {
+        let path = Path::Field(outer, &name);
         let Some(place) = type_.place(&name) else {
             map.next_value::<IgnoredAny>()?;
-            context.strict("unknown", &name);
+            context.strict("unknown", &path);
             continue;
         };
         let field = &type_.fields[place];
         if seen & (1 << place) != 0 {
-            context.strict("duplicate", &name);
+            context.strict("duplicate", &path);
         }
         seen |= 1 << place;
         let depth = context.fields.len();
         context.fields.extend(embedded(context.owner, field.name));
         context.fields.push(field.name);
-        let value = match field.objects() {
-            None => context
-                .below(&name, |context| map.next_value_seed(Walk { context, shape: &field.shape, root: None, objects: None })),
-            objects => {
-                let quiet = std::mem::replace(&mut context.quiet, true);
-                let value = map.next_value_seed(Walk { context: &mut *context, shape: &field.shape, root: None, objects });
-                context.quiet = quiet;
-                value
-            }
-        };
+        let (objects, quiet) = (field.objects(), context.quiet);
+        context.quiet |= objects.is_some();
+        let value = map.next_value_seed(Walk { context, path, shape: &field.shape, root: None, objects });
+        context.quiet = quiet;
         context.fields.truncate(depth);
         dropped |= field.closed;
         match value?.filter(|value| !field.closed && is_kept(field, value)) {
@@ -340,7 +354,7 @@ fn walk_struct<'de, A: MapAccess<'de>>(
             }
         }
     }
-    context.owner = outer;
+    context.owner = owner;
     // What only held a field that does not count does not count either.
     if dropped && members.is_empty() {
         return Ok(None);

@@ -8,7 +8,10 @@ use kontiki_cel::{Type, TypeTable};
 use serde_json::{Value, json};
 
 use super::{Returns, Scope, declare};
-use crate::{object::text, registry::Resource};
+use crate::{
+    object::{Pointer, text},
+    registry::Resource,
+};
 
 /// Kinds that are looked at for one rule.
 const KINDS_MAX: usize = 10;
@@ -25,7 +28,7 @@ pub fn status(policy: &Value, served: &[&'static Resource]) -> Value {
 }
 
 fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// The kinds that a policy names one by one, in order.

@@ -16,7 +16,7 @@ use crate::{
     duration,
     field::FieldError,
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 const USAGES: &[&str] = &[
@@ -137,7 +137,7 @@ fn is_request(text: &str) -> bool {
 
 /// Through `/approval` only the conditions change.
 fn approve(_part: &str, new: &mut Value, old: &Value) {
-    let conditions = new.pointer("/status/conditions").cloned();
+    let conditions = new.at("/status/conditions").cloned();
     keep(new, old, "spec");
     keep(new, old, "status");
     match conditions {

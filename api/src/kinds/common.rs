@@ -3,7 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::{duration, object::text, strategy::Column};
+use crate::{
+    duration,
+    object::{Pointer, text},
+    strategy::Column,
+};
 
 /// Column with the object's name.
 pub const NAME: Column = Column {
@@ -51,18 +55,19 @@ pub fn map_of<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<Stri
 
 /// Items of a list in a field.
 pub fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Items of a list in a field, to change.
 pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> {
-    object.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+    object.at_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Replaces a field of `new` by the one of `old`: what an update may not touch.
 pub fn keep(new: &mut Value, old: &Value, field: &str) {
     let Some(object) = new.as_object_mut() else { return };
     match old.get(field) {
+        Some(value) if object.get(field) == Some(value) => None,
         Some(value) => object.insert(field.to_owned(), value.clone()),
         None => object.remove(field),
     };

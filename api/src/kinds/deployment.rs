@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     field::FieldError,
-    object::text,
+    object::{Pointer, text},
     strategy::{Column, Strategy},
 };
 
@@ -50,7 +50,7 @@ impl Strategy for DeploymentStrategy {
                 default(rolling, "maxSurge", "25%");
             }
         }
-        if let Some(template) = object.pointer_mut("/spec/template") {
+        if let Some(template) = object.at_mut("/spec/template") {
             set_template_defaults(template);
         }
     }
@@ -123,7 +123,7 @@ impl Strategy for DeploymentStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let number = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+        let number = |pointer: &str| object.at(pointer).and_then(Value::as_i64).unwrap_or(0);
         let mut cells = vec![
             name(object),
             json!(format!("{}/{}", number("/status/readyReplicas"), number("/spec/replicas"))),

@@ -170,7 +170,7 @@ impl Strategy for EventStrategy {
                 .find(|component| !component.is_empty())
                 .unwrap_or_default()
                 .to_owned(),
-            _ => text(object, &format!("/{}", path.replace('.', "/"))).to_owned(),
+            _ => crate::strategy::selected_text(object, path),
         }
     }
 

@@ -10,7 +10,7 @@ use super::common::{self, AGE, NAME, keep};
 use crate::{
     field::FieldError,
     names,
-    strategy::{Column, Strategy},
+    strategy::{Column, Strategy, selected_text},
 };
 
 /// Errors that a check has found so far.
@@ -50,6 +50,8 @@ pub struct Kind {
     pub validate_part: fn(&str, &Value, &Value, &mut Errors),
     /// Fields that selectors may name.
     pub fields: &'static [&'static str],
+    /// Paths that their values are made of, where these are others.
+    pub selected_parts: Option<&'static [&'static str]>,
     /// Value of one of `fields`.
     pub field_value: fn(&Value, &str) -> String,
     /// Columns.
@@ -83,7 +85,8 @@ impl Kind {
         complete_update: |_, _, _, _| {},
         validate_part: |_, _, _, _| {},
         fields: &[],
-        field_value: text_at,
+        selected_parts: None,
+        field_value: selected_text,
         columns: &[NAME, AGE],
         cells: |object, now| vec![common::name(object), common::age(object, now)],
         rank: |_| 0,
@@ -96,15 +99,6 @@ impl Kind {
     pub const WITH_STATUS: Self = Self { status: true, ..Self::NEW };
     /// As [`Kind::NEW`], with a status and a generation.
     pub const COUNTED_WITH_STATUS: Self = Self { status: true, ..Self::COUNTED };
-}
-
-/// The value at a path such as `spec.type`, as selectors compare it; an absent one is empty.
-pub fn text_at(object: &Value, path: &str) -> String {
-    match object.pointer(&format!("/{}", path.replace('.', "/"))) {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Null) | None => String::new(),
-        Some(other) => other.to_string(),
-    }
 }
 
 impl Strategy for Kind {
@@ -184,6 +178,10 @@ impl Strategy for Kind {
         self.fields
     }
 
+    fn selected_parts(&self) -> &'static [&'static str] {
+        self.selected_parts.unwrap_or(self.fields)
+    }
+
     fn field_value(&self, object: &Value, path: &str) -> String {
         (self.field_value)(object, path)
     }
@@ -224,7 +222,7 @@ mod tests {
     fn selectors_compare_text() {
         let object = json!({"spec": {"type": "x", "unschedulable": true, "count": 3}});
         for (path, value) in [("spec.type", "x"), ("spec.unschedulable", "true"), ("spec.count", "3"), ("spec.none", "")] {
-            assert_eq!(text_at(&object, path), value);
+            assert_eq!(selected_text(&object, path), value);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     cidr,
     field::FieldError,
     internal,
-    object::text,
+    object::{Pointer, text},
     strategy::{Column, Strategy},
 };
 
@@ -128,7 +128,7 @@ impl Strategy for NodeStrategy {
     }
 
     fn field_value(&self, object: &Value, _path: &str) -> String {
-        object.pointer("/spec/unschedulable").and_then(Value::as_bool).unwrap_or(false).to_string()
+        object.at("/spec/unschedulable").and_then(Value::as_bool).unwrap_or(false).to_string()
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -229,7 +229,7 @@ fn status(object: &Value) -> String {
         None => "Unknown",
     }
     .to_owned();
-    if object.pointer("/spec/unschedulable") == Some(&json!(true)) {
+    if object.at("/spec/unschedulable") == Some(&json!(true)) {
         status.push_str(",SchedulingDisabled");
     }
     status
@@ -244,7 +244,7 @@ fn kernel(object: &Value) -> String {
 }
 
 fn roles(object: &Value) -> String {
-    let labels = object.pointer("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
+    let labels = object.at("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
     let roles = labels.filter_map(|(key, value)| match key.strip_prefix(ROLE_PREFIX) {
         Some(role) => Some(role),
         None if key == "kubernetes.io/role" => value.as_str(),

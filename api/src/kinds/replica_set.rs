@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     field::FieldError,
+    object::Pointer,
     strategy::{Column, Strategy},
 };
 
@@ -43,7 +44,7 @@ impl Strategy for ReplicaSetStrategy {
         if let Some(spec) = map_of(object, "spec") {
             default(spec, "replicas", 1);
         }
-        if let Some(template) = object.pointer_mut("/spec/template") {
+        if let Some(template) = object.at_mut("/spec/template") {
             set_template_defaults(template);
         }
     }
@@ -91,7 +92,7 @@ impl Strategy for ReplicaSetStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let number = |pointer: &str| json!(object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0));
+        let number = |pointer: &str| json!(object.at(pointer).and_then(Value::as_i64).unwrap_or(0));
         let mut cells = vec![
             name(object),
             number("/spec/replicas"),

@@ -3,7 +3,13 @@
 use serde_json::{Value, json};
 
 use super::check::{At, selects};
-use crate::{field::FieldError, internal, names, object::text, quantity::Quantity, selector::LabelSelector};
+use crate::{
+    field::FieldError,
+    internal, names,
+    object::{Pointer, text},
+    quantity::Quantity,
+    selector::LabelSelector,
+};
 
 /// What numbers that count something must be.
 pub const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
@@ -12,7 +18,7 @@ pub const IMMUTABLE: &str = "field is immutable";
 
 /// A number that may not be negative.
 pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
-    if let Some(value) = object.pointer(pointer)
+    if let Some(value) = object.at(pointer)
         && value.as_i64().is_some_and(|number| number < 0)
     {
         errors.push(FieldError::invalid(path(pointer), value, NOT_NEGATIVE));
@@ -21,7 +27,7 @@ pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>)
 
 /// A field that may not change.
 pub fn immutable(new: &Value, old: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
-    let (before, after) = (old.pointer(pointer), new.pointer(pointer));
+    let (before, after) = (old.at(pointer), new.at(pointer));
     if before != after {
         errors.push(FieldError::invalid(path(pointer), after.unwrap_or(&Value::Null), IMMUTABLE));
     }

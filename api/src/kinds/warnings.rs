@@ -11,7 +11,7 @@ use super::check::At;
 use crate::{
     cidr::Cidr,
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     quantity::Quantity,
 };
 
@@ -211,7 +211,7 @@ pub(super) fn of_network_policy(policy: &Value, _old: Option<&Value>) -> Vec<Str
 
 /// Of endpoints that somebody has written down.
 pub(super) fn of_endpoints(endpoints: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (writer, mut found) = (endpoints.pointer("/metadata/labels/endpoints.kubernetes.io~1managed-by"), Vec::new());
+    let (writer, mut found) = (endpoints.at("/metadata/labels/endpoints.kubernetes.io~1managed-by"), Vec::new());
     if writer.is_none_or(|writer| writer != "endpoint-controller") {
         for subset in At::root(endpoints).items("subsets") {
             let addresses = subset.items("addresses").chain(subset.items("notReadyAddresses"));
@@ -227,7 +227,7 @@ pub(super) fn of_endpoint_slice(slice: &Value, old: Option<&Value>) -> Vec<Strin
     if old.is_none() && text(slice, "/addressType") == "FQDN" {
         found.push("spec.addressType: FQDN endpoints are deprecated".to_owned());
     }
-    let writer = slice.pointer("/metadata/labels/endpointslice.kubernetes.io~1managed-by").and_then(Value::as_str);
+    let writer = slice.at("/metadata/labels/endpointslice.kubernetes.io~1managed-by").and_then(Value::as_str);
     if !writer.is_some_and(|writer| SLICE_WRITERS.contains(&writer)) && text(slice, "/addressType") != "FQDN" {
         let addresses = At::root(slice).items("endpoints").flat_map(|endpoint| endpoint.items("addresses"));
         addresses.for_each(|address| check_form(&address, &mut found));

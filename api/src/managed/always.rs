@@ -8,7 +8,10 @@ use std::{
 use serde_json::Value;
 
 use super::fields::{FieldSet, Step};
-use crate::schema::{self, Field, Shape, Type};
+use crate::{
+    object::Pointer,
+    schema::{self, Field, Shape, Type},
+};
 
 /// What an object of a type has before anybody has written anything.
 #[derive(Debug, Default)]
@@ -64,7 +67,7 @@ impl Always {
     pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
         for (pointer, set, is_null) in &self.values {
-            if new.pointer(pointer).is_some_and(|value| if *is_null { value.is_null() } else { says_nothing(value) }) {
+            if new.at(pointer).is_some_and(|value| if *is_null { value.is_null() } else { says_nothing(value) }) {
                 added = added.difference(set);
             }
         }

@@ -70,7 +70,19 @@ impl Entry {
         text
     }
 
-    fn decode(value: &Value, trusted: bool) -> Result<Self, String> {
+    /// An entry as a client sends it.
+    fn decode(value: &Value) -> Result<Self, String> {
+        let entry = Self::without_fields(value)?;
+        Ok(Self { fields: FieldSet::decode(&value["fieldsV1"])?, ..entry })
+    }
+
+    /// An entry as this server has stored it.
+    fn trusted(mut value: Value) -> Option<Self> {
+        let fields = FieldSet::trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
+        Some(Self { fields, ..Self::without_fields(&value).ok()? })
+    }
+
+    fn without_fields(value: &Value) -> Result<Self, String> {
         let text = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
         let operation = match text("operation") {
             "Apply" => Operation::Apply,
@@ -85,14 +97,13 @@ impl Entry {
             "" => return Err("missing fieldsType in managed fields entry".to_owned()),
             other => return Err(format!("invalid fieldsType {other:?} in managed fields entry")),
         }
-        let fields = value.get("fieldsV1").unwrap_or(&Value::Null);
         Ok(Self {
             manager: text("manager").to_owned(),
             operation,
             api_version: text("apiVersion").to_owned(),
             subresource: text("subresource").to_owned(),
             time: Some(text("time").to_owned()).filter(|time| !time.is_empty()),
-            fields: if trusted { FieldSet::trusted(fields.clone()) } else { FieldSet::decode(fields)? },
+            fields: FieldSet::default(),
         })
     }
 
@@ -113,32 +124,36 @@ impl Entry {
     }
 
     fn order(&self, other: &Self) -> Ordering {
-        let key = |entry: &'_ Self| (entry.operation, entry.time.clone());
-        let rest = |entry: &'_ Self| (entry.manager.clone(), entry.api_version.clone(), entry.subresource.clone());
-        key(self).cmp(&key(other)).then_with(|| rest(self).cmp(&rest(other)))
+        self.rank().cmp(&other.rank())
+    }
+
+    fn rank(&self) -> impl Ord {
+        (self.operation, &self.time, &self.manager, &self.api_version, &self.subresource)
     }
 }
 
 /// Entries that an object carries; none where they cannot be read.
 #[must_use]
 pub fn of_stored(object: &Value) -> Vec<Entry> {
-    let stored = meta::get(object, "managedFields").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    stored.iter().map(|entry| Entry::decode(entry, true)).collect::<Result<_, _>>().unwrap_or_default()
+    trusted(meta::get(object, "managedFields").cloned().unwrap_or_default())
 }
 
-/// Entries with which an update begins: the client's, if it sends good ones; else those of the live object. An empty
-/// list, or a list of one empty entry, takes all ownership away.
-#[must_use]
-pub fn of_update(live: &Value, new: &Value) -> Vec<Entry> {
-    match meta::get(new, "managedFields").and_then(Value::as_array).map(Vec::as_slice) {
+fn trusted(stored: Value) -> Vec<Entry> {
+    let Value::Array(stored) = stored else { return Vec::new() };
+    stored.into_iter().map(Entry::trusted).collect::<Option<_>>().unwrap_or_default()
+}
+
+/// Takes the entries with which a write begins out of what is written: the client's, if it may name some and sends good ones; else
+/// those of the live object. An empty list, or a list of one empty entry, takes all ownership away.
+pub fn take(live: &Value, new: &mut Value, may_name: bool) -> Vec<Entry> {
+    let sent = meta::remove(new, "managedFields").unwrap_or_default();
+    if meta::get(live, "managedFields") == Some(&sent) {
+        return one_each(trusted(sent));
+    }
+    match sent.as_array().map(Vec::as_slice).filter(|_| may_name) {
         Some([]) => Vec::new(),
         Some([only]) if *only == json!({}) => Vec::new(),
-        Some(sent) => {
-            let stored = meta::get(live, "managedFields").and_then(Value::as_array);
-            let trusted = stored.is_some_and(|stored| stored.as_slice() == sent);
-            let decoded = sent.iter().map(|entry| Entry::decode(entry, trusted)).collect::<Result<_, _>>();
-            decoded.map_or_else(|_| of_stored(live), one_each)
-        }
+        Some(sent) => sent.iter().map(Entry::decode).collect::<Result<_, _>>().map_or_else(|_| of_stored(live), one_each),
         None => of_stored(live),
     }
 }
@@ -152,7 +167,7 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
     if now == before {
         return Ok(());
     }
-    let decoded = now.and_then(Value::as_array).into_iter().flatten().try_for_each(|entry| Entry::decode(entry, false).map(drop));
+    let decoded = now.and_then(Value::as_array).into_iter().flatten().try_for_each(|entry| Entry::decode(entry).map(drop));
     if decoded.is_err() {
         match before.cloned() {
             Some(before) => meta::set(object, "managedFields", before),

@@ -11,7 +11,7 @@ use super::{
     fields::FieldSet,
     walk::{check, collect},
 };
-use crate::object::{meta, text};
+use crate::object::{Pointer, meta, text};
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -32,7 +32,7 @@ pub(super) fn follow(object: &mut Value, config: &Value) {
         return;
     }
     let mut applied = config.clone();
-    if let Some(annotations) = applied.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+    if let Some(annotations) = applied.at_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(ANNOTATION);
     }
     object["metadata"]["annotations"][ANNOTATION] = format!("{applied}\n").into();

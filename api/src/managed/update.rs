@@ -61,8 +61,7 @@ pub(super) fn nobodys() -> &'static FieldSet {
 
 /// Sets `managedFields` of an object that is created. Fields below `ignored` belong to nobody.
 pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) {
-    let mut entries = entries::of_update(&Value::Null, new);
-    meta::remove(new, "managedFields");
+    let mut entries = entries::take(&Value::Null, new, true);
     let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(nobodys());
     // An object that was written elsewhere brings owners along: they keep what this write does not set.
     entries.iter_mut().for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
@@ -81,20 +80,15 @@ pub fn update(
     writer: &Writer<'_>,
 ) {
     let by_subresource = !writer.subresource.is_empty();
-    let mut entries = if by_subresource { entries::of_stored(live) } else { entries::of_update(live, new) };
     let comparison = owned.compare(live, new).without(ignored);
-    if comparison.is_within(nobodys()) {
-        if by_subresource || meta::get(new, "managedFields").is_none() {
-            meta::copy(new, live, "managedFields");
-        } else {
-            entries::set(new, entries);
-        }
-        return;
+    let is_same = comparison.is_within(nobodys());
+    if is_same && (by_subresource || meta::get(new, "managedFields").is_none()) {
+        return meta::copy(new, live, "managedFields");
     }
+    let mut entries = entries::take(live, new, !by_subresource);
     // An object whose owners were never written down begins to have some with its first apply.
-    if entries.is_empty() {
-        meta::remove(new, "managedFields");
-        return;
+    if is_same || entries.is_empty() {
+        return entries::set(new, entries);
     }
     reconcile(versions, &mut entries);
     let own = comparison.clone().into_changed().difference(nobodys());
@@ -110,8 +104,8 @@ pub fn keep_times(old: &Value, new: &mut Value) {
         entries.iter_mut().for_each(|entry| entry.time = None);
         entries
     };
-    let same_owners = meta::get(old, "managedFields") == meta::get(new, "managedFields");
-    if !same_owners && is_same_beside_owners(old, new) && untimed(old) == untimed(new) {
+    let has_other_owners = || meta::get(old, "managedFields") != meta::get(new, "managedFields");
+    if is_same_beside_owners(old, new) && has_other_owners() && untimed(old) == untimed(new) {
         meta::copy(new, old, "managedFields");
     }
 }

@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::meta;
+use super::{Pointer, meta};
 
 /// The condition of a type.
 #[must_use]
 pub fn condition<'a>(object: &'a Value, type_: &str) -> Option<&'a Value> {
-    let conditions = object.pointer("/status/conditions").and_then(Value::as_array)?;
+    let conditions = object.at("/status/conditions").and_then(Value::as_array)?;
     conditions.iter().find(|condition| condition["type"] == type_)
 }
 

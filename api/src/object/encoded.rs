@@ -1,14 +1,18 @@
 //! Canonical bytes and the splice that turns stored bytes into served ones without parsing them.
 
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use thiserror::Error;
+
+use super::{Parts, meta};
 
 const KIND: &[u8] = b"{\"kind\":\"";
 const API_VERSION: &[u8] = b",\"apiVersion\":\"";
 const METADATA: &[u8] = b",\"metadata\":{";
 const VERSION: &[u8] = b"\"resourceVersion\":\"";
+/// Room that most objects fit into.
+const USUAL_BYTES: usize = 4096;
 
 /// Why stored bytes cannot be read.
 #[derive(Debug, Error)]
@@ -42,7 +46,7 @@ pub struct Encoded {
 pub fn stored_bytes(object: &Value) -> Bytes {
     let empty = Map::new();
     let object = object.as_object().unwrap_or(&empty);
-    let mut bytes = Vec::with_capacity(1024);
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
     bytes.extend_from_slice(b"{\"kind\":");
     write(&mut bytes, object.get("kind").unwrap_or(&Value::String(String::new())));
     bytes.extend_from_slice(b",\"apiVersion\":");
@@ -194,28 +198,21 @@ impl Encoded {
     /// The bytes that the store holds: without the resource version.
     #[must_use]
     pub fn stored(&self) -> Bytes {
-        let start = self.version as usize - VERSION.len();
-        let mut end = self.version as usize + usize::from(self.digits) + 1;
-        if self.bytes.get(end) == Some(&b',') {
-            end += 1;
-        }
-        let mut bytes = Vec::with_capacity(self.bytes.len());
-        bytes.extend_from_slice(&self.bytes[..start]);
-        bytes.extend_from_slice(&self.bytes[end..self.len()]);
-        bytes.into()
+        self.around_version().concat().into()
+    }
+
+    fn around_version(&self) -> [&[u8]; 2] {
+        let end = self.version as usize + usize::from(self.digits) + 1;
+        let after = &self.bytes[end..self.len()];
+        [&self.bytes[..self.version as usize - VERSION.len()], after.strip_prefix(b",").unwrap_or(after)]
     }
 
     /// The same object at another resource version: what a deletion sends.
     #[must_use]
-    pub fn with_resource_version(&self, resource_version: i64) -> Bytes {
-        let start = self.version as usize;
-        let end = start + usize::from(self.digits);
-        let text = resource_version.to_string();
-        let mut bytes = Vec::with_capacity(self.bytes.len() + text.len());
-        bytes.extend_from_slice(&self.bytes[..start]);
-        bytes.extend_from_slice(text.as_bytes());
-        bytes.extend_from_slice(&self.bytes[end..self.len()]);
-        bytes.into()
+    pub fn with_resource_version(&self, resource_version: i64) -> Self {
+        let (start, text) = (self.version as usize, resource_version.to_string());
+        let bytes = [&self.bytes[..start], text.as_bytes(), &self.bytes[start + usize::from(self.digits)..]].concat().into();
+        Self { bytes, digits: text.len() as u8, resource_version, ..*self }
     }
 
     /// The revision of the store that wrote this object.
@@ -228,7 +225,38 @@ impl Encoded {
     #[must_use]
     pub fn value(&self) -> Value {
         // The bytes were stored by a server that had decoded them; null stands for corrupt ones.
-        serde_json::from_slice(&self.bytes).unwrap_or(Value::Null)
+        str::from_utf8(&self.bytes).ok().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(Value::Null)
+    }
+
+    /// Decodes some parts of it.
+    #[must_use]
+    pub fn parts(&self, parts: Parts<'_>) -> Value {
+        parts.decode(&self.bytes).unwrap_or(Value::Null)
+    }
+
+    /// Decodes all that it says but who owns its fields, which takes as long as the rest: for whoever only looks at it.
+    #[must_use]
+    pub fn value_without_owners(&self) -> Value {
+        self.parts(Parts::AllBut("metadata.managedFields"))
+    }
+
+    /// The JSON of its metadata.
+    #[must_use]
+    pub fn metadata(&self) -> Bytes {
+        // The comma before it and the brace after it are not counted.
+        let start = self.metadata as usize + METADATA.len() - 2;
+        let mut values = serde_json::Deserializer::from_slice(&self.bytes[start..]).into_iter::<IgnoredAny>();
+        match values.next() {
+            Some(Ok(_)) => self.bytes.slice(start..start + values.byte_offset()),
+            _ => Bytes::from_static(b"{}"),
+        }
+    }
+
+    /// Whether the store holds these bytes for it.
+    #[must_use]
+    pub fn is_stored_as(&self, stored: &[u8]) -> bool {
+        let [before, after] = self.around_version();
+        stored.strip_prefix(before) == Some(after)
     }
 
     /// `GROUP/VERSION`, without decoding anything.
@@ -243,17 +271,7 @@ impl Encoded {
     /// The object's UID, without decoding the rest; empty where it has none.
     #[must_use]
     pub fn uid(&self) -> String {
-        #[derive(Default, Deserialize)]
-        #[serde(default)]
-        struct Metadata {
-            uid: String,
-        }
-        #[derive(Default, Deserialize)]
-        #[serde(default)]
-        struct Object {
-            metadata: Metadata,
-        }
-        serde_json::from_slice::<Object>(&self.bytes).unwrap_or_default().metadata.uid
+        meta::uid(&self.parts(Parts::Only(&[&["metadata.uid"]]))).to_owned()
     }
 
     /// Number of the object's bytes.
@@ -340,7 +358,9 @@ mod tests {
             expected["metadata"]["resourceVersion"] = "1234".into();
             assert_eq!(again.value(), expected);
             let deleted = encoded.with_resource_version(1234);
-            assert_eq!(deleted, again.bytes());
+            assert_eq!(deleted, again);
+            assert!(deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes()));
+            assert_eq!(serde_json::from_slice::<Value>(&again.metadata()).unwrap(), expected["metadata"]);
             let item: Value = serde_json::from_slice(&[b"{", &again.item_tail()[..]].concat()).unwrap();
             expected.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "apiVersion");
             assert_eq!(item, expected);

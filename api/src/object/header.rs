@@ -4,8 +4,9 @@ use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
 
-use super::ObjectError;
+use super::{ObjectError, Parts};
 
 /// Decoded metadata, kept beside the bytes in caches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -68,20 +69,14 @@ impl<'de> Deserialize<'de> for Labels {
 }
 
 impl Header {
-    /// Reads the header out of a whole object's bytes.
+    /// Reads the header out of a whole object's bytes, and with it the parts at some paths (see [`Parts`]).
     ///
     /// # Errors
     /// Not JSON, or metadata of another shape than every object's.
-    pub fn decode(object: &[u8]) -> Result<Self, ObjectError> {
-        #[derive(Deserialize)]
-        struct Object {
-            #[serde(default)]
-            metadata: Header,
-        }
-        match serde_json::from_slice::<Object>(object) {
-            Ok(object) => Ok(object.metadata),
-            Err(error) => Err(ObjectError::Malformed(error.to_string())),
-        }
+    pub fn decode(object: &[u8], paths: &[&str]) -> Result<(Self, Value), ObjectError> {
+        let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths]).decode(object)?;
+        let header = parts.get_mut("metadata").map(Value::take).map_or_else(|| Ok(Self::default()), Self::deserialize);
+        Ok((header.map_err(|error| ObjectError::Malformed(error.to_string()))?, parts))
     }
 }
 
@@ -92,16 +87,18 @@ mod tests {
 
     #[test]
     fn reads_metadata_and_skips_the_rest() {
-        let header = Header::decode(
+        let (header, parts) = Header::decode(
             br#"{"kind":"Pod","spec":{"x":[1,{"y":null}]},"metadata":{"name":"a","namespace":"b","labels":{"z":"1","a":"2"},
                 "deletionTimestamp":"2026-01-01T00:00:00Z","unknown":{}}}"#,
+            &["kind"],
         )
         .unwrap();
         assert_eq!(header.labels.get("z"), Some("1"));
         assert_eq!(header.labels.get("x"), None);
         assert_eq!(header.labels.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a", "z"]);
         assert!(header.is_deleting);
-        let plain = Header::decode(br#"{"metadata":{"labels":null,"deletionTimestamp":null}}"#).unwrap();
+        assert_eq!((&parts["kind"], &parts["spec"]), (&"Pod".into(), &Value::Null));
+        let (plain, _) = Header::decode(br#"{"metadata":{"labels":null,"deletionTimestamp":null}}"#, &[]).unwrap();
         assert_eq!(plain, Header::default());
     }
 }

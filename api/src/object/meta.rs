@@ -17,13 +17,12 @@ pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
 
 /// Sets a field of metadata.
 pub fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
-    if let Some(object) = object.as_object_mut() {
-        let metadata = object.entry("metadata").or_insert_with(|| Value::Object(Map::new()));
-        if !metadata.is_object() {
-            *metadata = Value::Object(Map::new());
-        }
-        metadata[field] = value.into();
-    }
+    let Some(object) = object.as_object_mut() else { return };
+    let value = value.into();
+    match object.get_mut("metadata") {
+        Some(Value::Object(metadata)) => metadata.insert(field.to_owned(), value),
+        _ => object.insert("metadata".to_owned(), Map::from_iter([(field.to_owned(), value)]).into()),
+    };
 }
 
 /// Removes a field of metadata.
@@ -34,6 +33,7 @@ pub fn remove(object: &mut Value, field: &str) -> Option<Value> {
 /// Makes a field of `to` what it is in `from`, absent included.
 pub fn copy(to: &mut Value, from: &Value, field: &str) {
     match get(from, field) {
+        Some(value) if get(to, field) == Some(value) => {}
         Some(value) => set(to, field, value.clone()),
         None => {
             remove(to, field);

@@ -11,6 +11,8 @@ mod encoded;
 mod generate;
 mod header;
 pub mod meta;
+mod parts;
+mod pointer;
 mod prepare;
 mod validate;
 
@@ -18,12 +20,9 @@ pub use conditions::{condition, set_condition};
 pub use encoded::{Encoded, ObjectError, is_of_version, list_chunks, stored_bytes};
 pub use generate::generate_name;
 pub use header::{Header, Labels};
+pub(crate) use parts::Name;
+pub use parts::Parts;
+pub use pointer::{Pointer, field, text};
 pub use prepare::{before_create, before_update, count_generation, dedup_owners, forget_system_fields};
 pub(crate) use validate::STANDARD_FINALIZERS;
 pub use validate::{validate_generate_name, validate_maps, validate_object_meta, validate_object_meta_update};
-
-/// Text at a JSON pointer; empty where there is none.
-#[must_use]
-pub fn text<'a>(object: &'a serde_json::Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(serde_json::Value::as_str).unwrap_or_default()
-}

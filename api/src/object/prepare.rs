@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{generate_name, meta, text};
+use super::{Pointer, generate_name, meta, text};
 
 /// What clients may not say of a new object.
 const SYSTEM_FIELDS: [&str; 6] =
@@ -34,7 +34,7 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
 
 /// Takes away owners that stand twice; returns their UIDs.
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
-    let Some(owners) = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) else { return Vec::new() };
+    let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) else { return Vec::new() };
     let (mut seen, mut twice) = (HashSet::new(), Vec::new());
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());

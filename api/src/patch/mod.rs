@@ -16,7 +16,7 @@ mod strategic;
 
 use serde_json::Value;
 
-use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_value};
+use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_changes, walk_value};
 use crate::field::FieldError;
 use crate::managed;
 use crate::schema::Type;
@@ -89,7 +89,7 @@ pub fn apply(
             (patched, Some(patch), Dialect::Converter)
         }
     };
-    let (mut patched, findings) = walk_value(patched, type_, dialect);
+    let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
     // Messages quote what was decoded: the result, which is made once more for them, or the patch alone where it is strategic.
     let refused = |error: String| match &shown {
         Some(patch) => refuse(&go::print(patch), error),

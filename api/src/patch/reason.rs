@@ -3,6 +3,8 @@
 use json_patch::PatchOperation;
 use serde_json::Value;
 
+use crate::object::Pointer;
+
 const MISSING: &str = "missing value";
 
 /// What keeps an operation from being done to a document.
@@ -25,7 +27,7 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
             (source, _) if !lies(source) => {
                 format!("move operation does not apply: doc is missing from path: {source}: {MISSING}")
             }
-            (source, _) if document.pointer(source).is_none() => {
+            (source, _) if document.at(source).is_none() => {
                 format!("error in move for path: '{}': {}", last(source), at_end(document, source))
             }
             (_, path) => format!("move operation does not apply: doc is missing destination path: {path}: {MISSING}"),
@@ -45,7 +47,7 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
 
 /// The map or list in which a path ends.
 fn parent<'d>(document: &'d Value, path: &str) -> Option<&'d Value> {
-    document.pointer(path.rsplit_once('/')?.0).filter(|parent| parent.is_object() || parent.is_array())
+    document.at(path.rsplit_once('/')?.0).filter(|parent| parent.is_object() || parent.is_array())
 }
 
 fn last(path: &str) -> String {

@@ -1,9 +1,9 @@
 //! Parts of a custom resource's schema that may be one of two things: in JSON one tells them apart by looking, in
 //! protobuf each has a field of its own.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use super::{Parts, ProtobufError, Wire, encode, message};
+use super::{Parts, ProtobufError, Wire, message, transcode, wire};
 use crate::schema::{self, Type};
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
@@ -53,21 +53,17 @@ impl Alternative {
         })
     }
 
-    pub(super) fn encode(self, bytes: &mut Vec<u8>, value: &Value) {
+    pub(super) fn encode(self, bytes: &mut Vec<u8>, value: &Value) -> serde_json::Result<()> {
         match (self, value) {
-            (Self::Bool, Value::Object(_)) => encode_schema(bytes, SECOND, value),
-            (_, Value::Object(_)) => encode_schema(bytes, FIRST, value),
-            (Self::Bool, flag) => {
-                encode::put_tag(bytes, FIRST, encode::VARINT);
-                bytes.push(u8::from(flag == &json!(true)));
-            }
-            (Self::Schemas, list) => items(list).iter().for_each(|schema| encode_schema(bytes, SECOND, schema)),
+            (Self::Bool, Value::Object(_)) => encode_schema(bytes, SECOND, value)?,
+            (_, Value::Object(_)) => encode_schema(bytes, FIRST, value)?,
+            (Self::Bool, flag) => wire::put_number(bytes, FIRST, (flag == true).into()),
+            (Self::Schemas, list) => items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?,
             (Self::Texts, list) => {
-                items(list)
-                    .iter()
-                    .for_each(|text| encode::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes()));
+                items(list).iter().for_each(|text| wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes()));
             }
         }
+        Ok(())
     }
 }
 
@@ -86,17 +82,17 @@ fn decode_schema(bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
     Ok(object.into())
 }
 
-fn encode_schema(bytes: &mut Vec<u8>, number: u32, schema: &Value) {
-    if let (Some(type_), Some(members)) = (schema_type(), schema.as_object()) {
-        encode::put_message(bytes, number, |bytes| encode::put_members(bytes, type_, members));
-    }
+fn encode_schema(bytes: &mut Vec<u8>, number: u32, schema: &Value) -> serde_json::Result<()> {
+    let Some(type_) = schema_type().filter(|_| schema.is_object()) else { return Ok(()) };
+    wire::put_message(bytes, number, |bytes| transcode::put_members(bytes, type_, &schema.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
-    use crate::protobuf::decode;
+    use serde_json::json;
+
+    use crate::protobuf::{decode, encode};
 
     #[test]
     fn a_schema_travels_with_all_its_alternatives() {

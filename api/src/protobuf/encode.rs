@@ -1,299 +1,153 @@
-//! Objects as Kubernetes' protobuf, by the field numbers in the schema table.
+//! Objects, lists and events as Kubernetes' protobuf, by the field numbers in the schema table.
 //!
-//! In: an object as JSON. Out: the bytes of its message, alone or in the envelope that clients expect. What JSON does
-//! not have a value for is not written; a reader takes it for zero.
+//! In: an object's JSON. Out: its message in the envelope that clients expect, a `runtime.Unknown` that names the kind. What JSON
+//! does not have a value for is not written; a reader takes it for zero.
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use kontiki_cel::Instant;
 use serde_json::{Map, Value};
 
-use super::{MAGIC, alternatives::Alternative};
-use crate::schema::{self, Field, Scalar, Shape, Type};
+use super::{
+    MAGIC,
+    transcode::put_members,
+    wire::{put_bytes, put_head, put_message, put_number},
+};
+use crate::{
+    schema::{self, Type},
+    table::{PARTIAL, PARTIAL_LIST},
+};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
-pub(super) const VARINT: u8 = 0;
-const FIXED64: u8 = 1;
-const LENGTH: u8 = 2;
+/// What an envelope ends with: neither an encoding nor a type of its content.
+const END: &[u8] = b"\x1a\0\x22\0";
 
-/// An object in its envelope.
-#[must_use]
-pub fn envelope(api_version: &str, kind: &str, message: &[u8]) -> Bytes {
-    let mut type_meta = Vec::with_capacity(api_version.len() + kind.len() + 4);
-    put_bytes(&mut type_meta, 1, api_version.as_bytes());
-    put_bytes(&mut type_meta, 2, kind.as_bytes());
-    let mut bytes = Vec::with_capacity(message.len() + type_meta.len() + 24);
+/// An object in its envelope. Clones share the bytes, which take no more room than they need: caches keep them.
+#[derive(Clone, Debug)]
+pub struct Enveloped {
+    bytes: Bytes,
+    message_length: usize,
+}
+
+impl Enveloped {
+    /// Puts a message into an envelope.
+    #[must_use]
+    pub fn new(api_version: &str, kind: &str, message: &[u8]) -> Self {
+        let bytes = [&beginning(api_version, kind, message.len()), message, END].concat().into();
+        Self { bytes, message_length: message.len() }
+    }
+
+    /// As GET sends it, and as it stands in an event.
+    #[must_use]
+    pub fn whole(&self) -> Bytes {
+        self.bytes.clone()
+    }
+
+    /// As it stands in a list.
+    #[must_use]
+    pub fn message(&self) -> Bytes {
+        let end = self.bytes.len() - END.len();
+        self.bytes.slice(end - self.message_length..end)
+    }
+}
+
+/// An envelope up to its message, which has that length.
+fn beginning(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(api_version.len() + kind.len() + 24);
     bytes.extend_from_slice(MAGIC);
-    put_bytes(&mut bytes, 1, &type_meta);
-    put_bytes(&mut bytes, 2, message);
-    put_bytes(&mut bytes, 3, b"");
-    put_bytes(&mut bytes, 4, b"");
-    bytes.into()
+    put_message(&mut bytes, 1, |bytes| {
+        put_bytes(bytes, 1, api_version.as_bytes());
+        put_bytes(bytes, 2, kind.as_bytes());
+    });
+    put_head(&mut bytes, 2, length);
+    bytes
 }
 
-/// A whole object with its kind, in its envelope; `None` where the type has no protobuf.
+/// An object of a type, from its JSON; `None` where that is none.
 #[must_use]
-pub fn encode(type_: &'static Type, object: &Value) -> Option<Bytes> {
-    let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
-    Some(envelope(text("apiVersion"), text("kind"), &message(type_, object)?))
+pub fn object(api_version: &str, kind: &str, type_: &'static Type, json: &[u8]) -> Option<Enveloped> {
+    Some(Enveloped::new(api_version, kind, &message(type_, json)?))
 }
 
-/// Any object that names its kind, in its envelope; `None` for a kind that has no protobuf, such as `Table`.
+fn message(type_: &'static Type, json: &[u8]) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(json.len());
+    put_members(&mut bytes, type_, str::from_utf8(json).ok()?).ok().map(|()| bytes)
+}
+
+/// The message of a `PartialObjectMetadata`, from the JSON of an object's metadata; `None` where that is none.
+#[must_use]
+pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
+    let (metadata, mut head) = (message(schema::find(OBJECT_META)?, metadata)?, Vec::new());
+    put_head(&mut head, 1, metadata.len());
+    Some([head, metadata].concat().into())
+}
+
+/// Any object or list that names its kind, in its envelope; `None` for a kind that has no protobuf, such as `Table`.
 #[must_use]
 pub fn encode_any(object: &Value) -> Option<Bytes> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
     let (version, kind) = (text("apiVersion"), text("kind"));
-    let message = match kind {
-        "PartialObjectMetadata" => partial(object),
-        "PartialObjectMetadataList" => list(object, |item| Some(partial(item)))?,
-        _ => match super::type_of(version, kind) {
-            Some(type_) => message(type_, object)?,
-            // A list has no type of its own.
-            None => {
-                let type_ = super::type_of(version, kind.strip_suffix("List")?)?;
-                list(object, |item| message(type_, item))?
-            }
-        },
-    };
-    Some(envelope(version, kind, &message))
-}
-
-fn list(object: &Value, message_of: impl Fn(&Value) -> Option<Bytes>) -> Option<Bytes> {
-    let mut bytes = list_head(object["metadata"].as_object()?).to_vec();
-    for item in object["items"].as_array().into_iter().flatten() {
-        put_bytes(&mut bytes, 2, &message_of(item)?);
-    }
-    Some(bytes.into())
-}
-
-fn partial(object: &Value) -> Bytes {
-    let mut bytes = Vec::new();
-    if let (Some(type_), Some(metadata)) = (schema::find(OBJECT_META), object["metadata"].as_object()) {
-        put_message(&mut bytes, 1, |bytes| put_members(bytes, type_, metadata));
-    }
-    bytes.into()
-}
-
-/// The message of an object, without its kind.
-#[must_use]
-pub fn message(type_: &'static Type, object: &Value) -> Option<Bytes> {
-    let mut bytes = Vec::with_capacity(512);
-    put_members(&mut bytes, type_, object.as_object()?);
-    Some(bytes.into())
-}
-
-/// Head of the message of a list: its metadata. Items follow, each as [`item`] frames it.
-#[must_use]
-pub fn list_head(metadata: &Map<String, Value>) -> Bytes {
-    let mut meta = Vec::new();
-    for (name, number) in [("resourceVersion", 2), ("continue", 3)] {
-        if let Some(text) = metadata.get(name).and_then(Value::as_str) {
-            put_bytes(&mut meta, number, text.as_bytes());
+    let whole = |type_, object: &Value| message(type_, &serde_json::to_vec(object).ok()?).map(Bytes::from);
+    let partial = |object: &Value| partial_message(&serde_json::to_vec(&object["metadata"]).ok()?);
+    let items = object["items"].as_array().into_iter().flatten();
+    let messages: Option<Vec<Bytes>> = match (kind, super::type_of(version, kind)) {
+        (PARTIAL, _) => return Some(Enveloped::new(version, kind, &partial(object)?).whole()),
+        (PARTIAL_LIST, _) => items.map(partial).collect(),
+        (_, Some(type_)) => return Some(Enveloped::new(version, kind, &whole(type_, object)?).whole()),
+        // A list has no type of its own.
+        (_, None) => {
+            let type_ = super::type_of(version, kind.strip_suffix("List")?)?;
+            items.map(|item| whole(type_, item)).collect()
         }
-    }
-    if let Some(count) = metadata.get("remainingItemCount").and_then(Value::as_i64) {
-        put_tag(&mut meta, 4, VARINT);
-        put_varint(&mut meta, count.cast_unsigned());
-    }
-    let mut bytes = Vec::new();
-    put_bytes(&mut bytes, 1, &meta);
-    bytes.into()
+    };
+    Some(list(version, kind, object["metadata"].as_object()?, messages?).concat().into())
 }
 
-/// What stands before the message of a list's item of that length.
+/// A list in its envelope, in pieces that share the messages of its items. The first has all that the list says of itself.
 #[must_use]
-pub fn item_head(length: usize) -> Bytes {
-    let mut bytes = Vec::new();
-    put_tag(&mut bytes, 2, LENGTH);
-    put_varint(&mut bytes, length as u64);
-    bytes.into()
+pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items: Vec<Bytes>) -> Vec<Bytes> {
+    // What stands before each item, in one allocation for all.
+    let (mut heads, mut ends) = (Vec::new(), Vec::with_capacity(items.len()));
+    for item in &items {
+        put_head(&mut heads, 2, item.len());
+        ends.push(heads.len());
+    }
+    let own = list_metadata(metadata);
+    let length = own.len() + heads.len() + items.iter().map(Bytes::len).sum::<usize>();
+    let mut pieces = Vec::with_capacity(2 * items.len() + 2);
+    pieces.push([beginning(api_version, kind, length), own].concat().into());
+    let (heads, mut start) = (Bytes::from(heads), 0);
+    for (item, end) in items.into_iter().zip(ends) {
+        pieces.extend([heads.slice(start..end), item]);
+        start = end;
+    }
+    pieces.push(Bytes::from_static(END));
+    pieces
 }
 
-/// What stands before the items of a list whose items and their heads have that length together, and after them: the
-/// envelope of a message that is sent in pieces.
-#[must_use]
-pub fn split_envelope(api_version: &str, kind: &str, head: &[u8], rest: usize) -> (Bytes, Bytes) {
-    let mut type_meta = Vec::new();
-    put_bytes(&mut type_meta, 1, api_version.as_bytes());
-    put_bytes(&mut type_meta, 2, kind.as_bytes());
-    let mut front = MAGIC.to_vec();
-    put_bytes(&mut front, 1, &type_meta);
-    put_tag(&mut front, 2, LENGTH);
-    put_varint(&mut front, (head.len() + rest) as u64);
-    front.extend_from_slice(head);
-    let mut back = Vec::new();
-    put_bytes(&mut back, 3, b"");
-    put_bytes(&mut back, 4, b"");
-    (front.into(), back.into())
+fn list_metadata(metadata: &Map<String, Value>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_message(&mut bytes, 1, |bytes| {
+        for (name, number) in [("resourceVersion", 2), ("continue", 3)] {
+            if let Some(text) = metadata.get(name).and_then(Value::as_str) {
+                put_bytes(bytes, number, text.as_bytes());
+            }
+        }
+        if let Some(count) = metadata.get("remainingItemCount").and_then(Value::as_i64) {
+            put_number(bytes, 4, count);
+        }
+    });
+    bytes
 }
 
 /// A frame of a watch: its length, then the event with the object in its envelope.
 #[must_use]
 pub fn watch_frame(event_type: &str, object: &[u8]) -> Bytes {
-    let mut raw = Vec::with_capacity(object.len() + 8);
-    put_bytes(&mut raw, 1, object);
-    let mut event = vec![0; 4];
+    let mut event = Vec::with_capacity(object.len() + event_type.len() + 24);
+    event.extend_from_slice(&[0; 4]);
     put_bytes(&mut event, 1, event_type.as_bytes());
-    put_bytes(&mut event, 2, &raw);
+    put_message(&mut event, 2, |bytes| put_bytes(bytes, 1, object));
     let length = u32::try_from(event.len() - 4).unwrap_or(u32::MAX);
     event[..4].copy_from_slice(&length.to_be_bytes());
     event.into()
-}
-
-fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        bytes.push((value & 0x7f) as u8 | 0x80);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
-}
-
-pub(super) fn put_tag(bytes: &mut Vec<u8>, number: u32, wire: u8) {
-    put_varint(bytes, u64::from(number) << 3 | u64::from(wire));
-}
-
-pub(super) fn put_bytes(bytes: &mut Vec<u8>, number: u32, content: &[u8]) {
-    put_tag(bytes, number, LENGTH);
-    put_varint(bytes, content.len() as u64);
-    bytes.extend_from_slice(content);
-}
-
-/// Writes a message within another: its length is known only after it was written.
-pub(super) fn put_message(bytes: &mut Vec<u8>, number: u32, write: impl FnOnce(&mut Vec<u8>)) {
-    put_tag(bytes, number, LENGTH);
-    let at = bytes.len();
-    write(bytes);
-    let length = bytes.len() - at;
-    let mut prefix = Vec::with_capacity(5);
-    put_varint(&mut prefix, length as u64);
-    bytes.splice(at..at, prefix);
-}
-
-pub(super) fn put_members(bytes: &mut Vec<u8>, type_: &'static Type, object: &Map<String, Value>) {
-    // Fields that lie in messages of their own, which JSON does not have.
-    let mut inner: Vec<(&[u32], &'static Field, &Value)> = Vec::new();
-    for (name, value) in object {
-        let Some(field) = type_.field(name) else { continue };
-        match field.numbers.as_slice() {
-            [] => {}
-            [number] => put_field(bytes, *number, field, value),
-            path => inner.push((path, field, value)),
-        }
-    }
-    inner.sort_by_key(|(path, _, _)| *path);
-    put_inner(bytes, &inner, 0);
-}
-
-fn put_inner(bytes: &mut Vec<u8>, fields: &[(&[u32], &'static Field, &Value)], level: usize) {
-    for group in fields.chunk_by(|one, other| one.0[level] == other.0[level]) {
-        let Some((path, field, value)) = group.first() else { continue };
-        if path.len() == level + 1 {
-            put_field(bytes, path[level], field, value);
-        } else {
-            put_message(bytes, path[level], |bytes| put_inner(bytes, group, level + 1));
-        }
-    }
-}
-
-fn put_field(bytes: &mut Vec<u8>, number: u32, field: &'static Field, value: &Value) {
-    match (&field.shape, value) {
-        (Shape::List(item), Value::Array(values)) => {
-            values.iter().for_each(|value| put_value_of(bytes, number, field, item, value));
-        }
-        (Shape::Map(item), Value::Object(members)) => {
-            for (name, value) in members {
-                put_message(bytes, number, |bytes| {
-                    put_bytes(bytes, 1, name.as_bytes());
-                    put_map_value(bytes, field, item, value);
-                });
-            }
-        }
-        (shape, value) => put_value_of(bytes, number, field, shape, value),
-    }
-}
-
-/// A value of a field, or of an item of it.
-fn put_value_of(bytes: &mut Vec<u8>, number: u32, field: &'static Field, shape: &'static Shape, value: &Value) {
-    match Alternative::of(field.any) {
-        Some(alternative) if *shape == Shape::Any => put_message(bytes, number, |bytes| alternative.encode(bytes, value)),
-        _ => put_value(bytes, number, shape, value),
-    }
-}
-
-fn put_map_value(bytes: &mut Vec<u8>, field: &'static Field, shape: &'static Shape, value: &Value) {
-    match (shape, value) {
-        // A list cannot be a map's value; a message holds it.
-        (Shape::List(item), Value::Array(values)) => {
-            put_message(bytes, 2, |bytes| values.iter().for_each(|value| put_value(bytes, 1, item, value)));
-        }
-        _ => put_value_of(bytes, 2, field, shape, value),
-    }
-}
-
-fn put_value(bytes: &mut Vec<u8>, number: u32, shape: &'static Shape, value: &Value) {
-    match (shape, value) {
-        (Shape::Object(name), Value::Object(members)) => {
-            if let Some(type_) = schema::find(name) {
-                put_message(bytes, number, |bytes| put_members(bytes, type_, members));
-            }
-        }
-        (Shape::Any, value) if !value.is_null() => {
-            put_message(bytes, number, |bytes| put_bytes(bytes, 1, value.to_string().as_bytes()));
-        }
-        (Shape::Scalar(scalar), value) => put_scalar(bytes, number, *scalar, value),
-        _ => {}
-    }
-}
-
-fn put_scalar(bytes: &mut Vec<u8>, number: u32, scalar: Scalar, value: &Value) {
-    match (scalar, value) {
-        (Scalar::String, Value::String(text)) => put_bytes(bytes, number, text.as_bytes()),
-        (Scalar::Bytes, Value::String(text)) => put_bytes(bytes, number, &STANDARD.decode(text).unwrap_or_default()),
-        (Scalar::Quantity, Value::String(text)) => put_message(bytes, number, |bytes| put_bytes(bytes, 1, text.as_bytes())),
-        (Scalar::Quantity, Value::Number(amount)) => {
-            put_message(bytes, number, |bytes| put_bytes(bytes, 1, amount.to_string().as_bytes()));
-        }
-        (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
-            if let Some((time, _)) = Instant::parse(text) {
-                put_message(bytes, number, |bytes| put_time(bytes, time));
-            }
-        }
-        (Scalar::IntOrString, value) => put_message(bytes, number, |bytes| put_int_or_string(bytes, value)),
-        (Scalar::Boolean, Value::Bool(flag)) => {
-            put_tag(bytes, number, VARINT);
-            bytes.push(u8::from(*flag));
-        }
-        (Scalar::Int32 | Scalar::Int64, Value::Number(amount)) => {
-            put_tag(bytes, number, VARINT);
-            put_varint(bytes, amount.as_i64().unwrap_or_default().cast_unsigned());
-        }
-        (Scalar::Double, Value::Number(amount)) => {
-            put_tag(bytes, number, FIXED64);
-            bytes.extend_from_slice(&amount.as_f64().unwrap_or_default().to_le_bytes());
-        }
-        _ => {}
-    }
-}
-
-fn put_time(bytes: &mut Vec<u8>, time: Instant) {
-    let rest = i64::from(time.utc().subsec_nanosecond());
-    put_tag(bytes, 1, VARINT);
-    put_varint(bytes, time.as_second().cast_unsigned());
-    if rest != 0 {
-        put_tag(bytes, 2, VARINT);
-        put_varint(bytes, rest.cast_unsigned());
-    }
-}
-
-fn put_int_or_string(bytes: &mut Vec<u8>, value: &Value) {
-    if let Some(text) = value.as_str() {
-        put_tag(bytes, 1, VARINT);
-        bytes.push(1);
-        put_bytes(bytes, 3, text.as_bytes());
-    } else {
-        put_tag(bytes, 2, VARINT);
-        put_varint(bytes, value.as_i64().unwrap_or_default().cast_unsigned());
-    }
 }
 
 #[cfg(test)]
@@ -301,12 +155,16 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::collections::BTreeMap;
 
+    use base64::{Engine, engine::general_purpose::STANDARD};
     use jiff::Timestamp;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
-    use crate::protobuf::decode;
+    use crate::{
+        protobuf::{alternatives::Alternative, decode},
+        schema::{Field, Scalar, Shape},
+    };
 
     /// Any value of a shape, as canonical JSON has it; nothing below a depth.
     fn any_of(field: &'static Field, shape: &'static Shape, depth: usize) -> BoxedStrategy<Value> {
@@ -389,7 +247,7 @@ mod tests {
             let mut object = object;
             object["kind"] = json!(resource.key.kind);
             object["apiVersion"] = json!(resource.key.api_version());
-            let mut read = decode(&encode(type_, &object).unwrap()).unwrap();
+            let mut read = decode(&encode_any(&object).unwrap()).unwrap();
             without_defaults(type_, &mut read);
             prop_assert_eq!(read, object);
         }
@@ -397,14 +255,19 @@ mod tests {
 
     #[test]
     fn a_list_is_sent_in_pieces() {
-        let resource = crate::registry::find("", "v1", "configmaps").unwrap();
         let metadata = json!({"resourceVersion": "9", "continue": "t", "remainingItemCount": 3});
-        let head = list_head(metadata.as_object().unwrap());
-        let item = message(resource.type_().unwrap(), &json!({"metadata": {"name": "x"}})).unwrap();
-        let item = [item_head(item.len()), item].concat();
-        let (front, back) = split_envelope("v1", "ConfigMapList", &head, item.len());
-        let whole = [&front[..], &item, &back[..]].concat();
-        assert_eq!(whole, envelope("v1", "ConfigMapList", &[&head[..], &item].concat()));
+        let pieces = list("v1", "KList", metadata.as_object().unwrap(), [&b"one"[..], b"other"].map(Bytes::from_static).into());
+        let message = b"\x0a\x08\x12\x019\x1a\x01t\x20\x03\x12\x03one\x12\x05other";
+        assert_eq!(pieces.concat(), [&b"k8s\0\x0a\x0b\x0a\x02v1\x12\x05KList\x12\x16"[..], message, b"\x1a\0\x22\0"].concat());
+    }
+
+    #[test]
+    fn the_message_of_an_object_lies_in_its_envelope() {
+        let type_ = crate::registry::find("", "v1", "configmaps").unwrap().type_().unwrap();
+        let object = object("v1", "ConfigMap", type_, br#"{"kind":"ConfigMap","metadata":{"name":"x"},"unknown":[1]}"#).unwrap();
+        assert_eq!(object.message(), &b"\x0a\x03\x0a\x01x"[..]);
+        assert_eq!(decode(&object.whole()).unwrap(), json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}}));
+        assert_eq!(partial_message(br#"{"name":"x"}"#).unwrap(), object.message());
     }
 
     #[test]

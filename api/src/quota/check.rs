@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{list::List, scope, usage::Evaluator};
+use crate::object::Pointer;
 
 /// A change of an object that is asked for.
 #[derive(Clone, Copy, Debug)]
@@ -19,11 +20,11 @@ pub struct Change<'a> {
 }
 
 fn hard(quota: &Value) -> List {
-    List::parse(quota.pointer("/status/hard"))
+    List::parse(quota.at("/status/hard"))
 }
 
 fn used(quota: &Value) -> List {
-    List::parse(quota.pointer("/status/used"))
+    List::parse(quota.at("/status/used"))
 }
 
 /// Whether an object falls under a quota: it uses something that the quota bounds and has its scopes.
@@ -78,13 +79,13 @@ pub fn object_usage(evaluator: Evaluator<'_>, object: &Value, quota: &Value, now
 /// whether a resource is one that somebody counts.
 #[must_use]
 pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool) -> Option<Value> {
-    let hard = List::parse(quota.pointer("/spec/hard"));
+    let hard = List::parse(quota.at("/spec/hard"));
     let mut used = hard.filtered(|name, _| measured(name));
     for (name, amount) in &mut used.0 {
         *amount = total.0.get(name).copied().unwrap_or_default();
     }
     let (told_hard, told_used) = (self::hard(quota), self::used(quota));
-    let known = quota.pointer("/status/hard").is_some() && quota.pointer("/status/used").is_some();
+    let known = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
     let same = known && told_hard.same(&hard) && told_used.same(&used);
     (!same).then(|| json!({ "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})), "used": used.to_value() }))
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Amount, List, usage::Evaluator};
 use crate::{
     kinds::pod::DEVICE_CLASS_RESOURCE,
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 /// Ends the name of what a quota bounds of a class's devices.
@@ -50,7 +50,7 @@ impl ExtendedResources {
     #[must_use]
     pub fn new(classes: &[Value], claims: &[Value], pods: impl IntoIterator<Item = Value>) -> Self {
         let name = |class: &Value| {
-            let resource = class.pointer("/spec/extendedResourceName")?.as_str()?;
+            let resource = class.at("/spec/extendedResourceName")?.as_str()?;
             Some((meta::name(class).to_owned(), resource.to_owned()))
         };
         let made = |claim: &Value| Some((made_for(claim)?.1.to_owned(), order(claim)));
@@ -79,7 +79,7 @@ impl ExtendedResources {
     fn charged(&self, claim: &Value, now: Timestamp) -> List {
         let Some((_, uid)) = made_for(claim) else { return List::default() };
         let Some(pod) = self.pods.get(uid) else { return List::default() };
-        let is_its = match pod.pointer("/status/extendedResourceClaimStatus/resourceClaimName") {
+        let is_its = match pod.at("/status/extendedResourceClaimStatus/resourceClaimName") {
             Some(name) => *name == meta::name(claim),
             None => self.claims.iter().all(|(other, order)| other != uid || *order >= self::order(claim)),
         };

@@ -2,13 +2,16 @@
 
 use serde_json::{Value, json};
 
-use crate::{kinds::pod::resources::qos_class, object::text};
+use crate::{
+    kinds::pod::resources::qos_class,
+    object::{Pointer, text},
+};
 
 /// The scopes of a quota as requirements: name, operator, values.
 pub(super) fn requirements(quota: &Value) -> Vec<Value> {
-    let named = quota.pointer("/spec/scopes").and_then(Value::as_array).into_iter().flatten();
+    let named = quota.at("/spec/scopes").and_then(Value::as_array).into_iter().flatten();
     let named = named.map(|scope| json!({ "scopeName": scope, "operator": "Exists" }));
-    let selected = quota.pointer("/spec/scopeSelector/matchExpressions").and_then(Value::as_array).into_iter().flatten();
+    let selected = quota.at("/spec/scopeSelector/matchExpressions").and_then(Value::as_array).into_iter().flatten();
     named.chain(selected.cloned()).collect()
 }
 
@@ -28,7 +31,7 @@ pub(super) fn has(plural: &str, object: &Value, requirement: &Value) -> bool {
 }
 
 fn pod_matches(scope: &str, requirement: &Value, pod: &Value) -> bool {
-    let terminating = || pod.pointer("/spec/activeDeadlineSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds >= 0);
+    let terminating = || pod.at("/spec/activeDeadlineSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds >= 0);
     let best_effort = || qos_class(&pod["spec"]) == "BestEffort";
     match scope {
         "Terminating" => terminating(),
@@ -73,7 +76,7 @@ fn crosses_namespaces(pod: &Value) -> bool {
     };
     ["podAffinity", "podAntiAffinity"].iter().any(|affinity| {
         let terms = |field: &str| {
-            let list = pod.pointer(&format!("/spec/affinity/{affinity}/{field}")).and_then(Value::as_array);
+            let list = pod.at(&format!("/spec/affinity/{affinity}/{field}")).and_then(Value::as_array);
             list.cloned().unwrap_or_default()
         };
         terms("requiredDuringSchedulingIgnoredDuringExecution").iter().any(crosses)

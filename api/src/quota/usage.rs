@@ -12,7 +12,7 @@ use crate::{
         requirements::may_be_devices,
         resources::{Amounts, amounts, pod_takes},
     },
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
@@ -122,7 +122,7 @@ impl<'a> Evaluator<'a> {
     /// What containers must say and do not, where a quota bounds these resources.
     #[must_use]
     pub fn unspoken(&self, object: &Value, bounded: &List) -> Option<String> {
-        if !self.is("pods") || object.pointer("/spec/resources").is_some_and(has_amounts) {
+        if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
             return None;
         }
         let parts: Vec<String> =
@@ -141,7 +141,7 @@ fn missing(pod: &Value, name: &str) -> Option<String> {
         None => ("requests", name),
     };
     let lists = ["/spec/containers", "/spec/initContainers"].into_iter();
-    let containers = lists.filter_map(|list| pod.pointer(list)?.as_array()).flatten();
+    let containers = lists.filter_map(|list| pod.at(list)?.as_array()).flatten();
     let mut names: Vec<&str> = containers
         .filter(|container| !amounts(container, field).contains_key(resource))
         .map(|container| container["name"].as_str().unwrap_or_default())
@@ -197,10 +197,10 @@ fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
 }
 
 fn add_service(list: &mut List, service: &Value) {
-    let ports = service.pointer("/spec/ports").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    let ports = service.at("/spec/ports").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let count = |number: usize| Amount::of(i64::try_from(number).unwrap_or(i64::MAX));
     let kind = text(service, "/spec/type");
-    let allocates = service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
+    let allocates = service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
     let node_ports = match kind {
         "NodePort" => ports.len(),
         "LoadBalancer" if allocates => ports.len(),
@@ -222,15 +222,15 @@ fn add_claim(list: &mut List, claim: &Value) {
         }
     };
     add("persistentvolumeclaims", Amount::of(1));
-    let Some(asked) = claim.pointer("/spec/resources/requests/storage").map(Amount::parse) else { return };
-    let allocated = claim.pointer("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
+    let Some(asked) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else { return };
+    let allocated = claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
     let most = if allocated.quantity > asked.quantity { allocated } else { asked };
     // Whole bytes only.
     add("requests.storage", Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most });
 }
 
 fn add_devices(list: &mut List, claim: &Value) {
-    let requests = claim.pointer("/spec/devices/requests").and_then(Value::as_array).into_iter().flatten();
+    let requests = claim.at("/spec/devices/requests").and_then(Value::as_array).into_iter().flatten();
     for request in requests {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let options: Vec<&Value> = request.get("exactly").into_iter().chain(alternatives).collect();

@@ -6,16 +6,18 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::fmt;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
+use ahash::HashMap;
 use serde_json::Value;
 
 use crate::conversion::Conversion;
 use crate::decode::{self, Decoded, Expected, FieldValidation};
 use crate::kinds;
+use crate::object::Encoded;
 use crate::patch::{self, PatchType, Patched};
+use crate::protobuf::{self, encode::Enveloped};
 use crate::resources::ResourceKey;
 use crate::schema::{self, Type};
 use crate::status::Status;
@@ -51,6 +53,8 @@ pub struct Resource {
     pub stored_as: ResourceKey,
     /// From and to what is stored, where that is another version.
     pub conversion: Option<&'static dyn Conversion>,
+    /// Type of its objects, once it was asked for: not every process needs the schema table.
+    pub(crate) type_: OnceLock<Option<&'static Type>>,
 }
 
 impl fmt::Debug for Resource {
@@ -96,6 +100,7 @@ fn resource(entry: &entries::Entry) -> Resource {
         prefix: stored::prefix(&stored.key),
         stored_as: stored.key,
         conversion: stored.conversion,
+        type_: OnceLock::new(),
     }
 }
 
@@ -310,10 +315,16 @@ impl Resource {
         self.subresources.iter().find(|part| part.name == name)
     }
 
-    /// Type of the objects in the schema table.
+    /// An object of this resource as protobuf; `None` for a custom one.
+    #[must_use]
+    pub fn protobuf(&self, object: &Encoded) -> Option<Enveloped> {
+        protobuf::encode::object(&self.key.api_version(), self.key.kind, self.type_()?, &object.line())
+    }
+
+    /// Type of the objects in the schema table; `None` for a custom resource.
     #[must_use]
     pub fn type_(&self) -> Option<&'static Type> {
-        schema::of(&self.key)
+        *self.type_.get_or_init(|| schema::of(&self.key))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     conversion::definition,
     decode::{Dialect, walk_value},
     kinds::service,
-    object::{is_of_version, stored_bytes, text},
+    object::{Pointer, is_of_version, stored_bytes, text},
     protobuf,
     resources::{CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, POD_DISRUPTION_BUDGETS, ResourceKey, SERVICES},
     schema::{self, Type},
@@ -92,7 +92,7 @@ fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
 /// In v1beta1 an empty selector of a budget meant no pod, and one that asks for the absence of a label that nothing has meant
 /// all. In v1 an empty one means all, and who has that label is what nothing is.
 fn select_as_before(budget: &mut Value) {
-    let Some(selector) = budget.pointer_mut("/spec/selector").filter(|selector| selector.is_object()) else { return };
+    let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object()) else { return };
     let of_label = |operator: &str| json!({"matchExpressions": [{"key": NO_POD_HAS, "operator": operator}]});
     if selector.as_object().is_some_and(serde_json::Map::is_empty) {
         *selector = of_label("Exists");
@@ -131,8 +131,8 @@ mod tests {
 
     /// What a server reads that finds an object in protobuf, in a version.
     fn read(resource: &Resource, api_version: &str, object: &Value) -> Value {
-        let message = protobuf::encode::message(resource.stored().type_().unwrap(), object).unwrap();
-        let stored = protobuf::encode::envelope(api_version, resource.key.kind, &message);
+        let (type_, json) = (resource.stored().type_().unwrap(), object.to_string());
+        let stored = protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes()).unwrap().whole();
         serde_json::from_slice(&resource.own_form(stored)).unwrap()
     }
 

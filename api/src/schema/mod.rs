@@ -5,8 +5,9 @@
 //! unknown-field checks, pruning, strategic merge, protobuf and OpenAPI are made. Nothing about
 //! types is written down anywhere else.
 
-use std::{collections::HashMap, sync::LazyLock};
+use std::sync::LazyLock;
 
+use ahash::HashMap;
 use serde_json::{Value, json};
 
 use crate::resources::ResourceKey;
@@ -136,8 +137,11 @@ impl Field {
 pub struct Type {
     /// Full name, such as `io.k8s.api.core.v1.Pod`.
     pub name: &'static str,
+    short_name: &'static str,
     /// Fields, sorted by name.
     pub fields: Vec<Field>,
+    /// Places in `fields` by name.
+    places: HashMap<&'static str, usize>,
     /// Places in `fields` of those that Kubernetes always writes.
     always: Vec<usize>,
     /// `x-kubernetes-map-type` of the type itself.
@@ -148,7 +152,7 @@ impl Type {
     /// Place of a field in `fields`, below 128.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<usize> {
-        self.fields.binary_search_by(|field| field.name.cmp(name)).ok()
+        self.places.get(name).copied()
     }
 
     /// Field of that name.
@@ -165,7 +169,7 @@ impl Type {
     /// Name without the package.
     #[must_use]
     pub fn short_name(&self) -> &'static str {
-        self.name.rsplit('.').next().unwrap_or(self.name)
+        self.short_name
     }
 }
 
@@ -207,13 +211,22 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
         let (Some(first), Some(second)) = (words.next(), words.next()) else { continue };
         if !line.starts_with(' ') {
             let map_type = words.find_map(|flag| flag.strip_prefix("map=")).unwrap_or_default();
-            types.push(Type { name: second, fields: Vec::new(), always: Vec::new(), map_type });
+            types.push(Type {
+                name: second,
+                short_name: second.rsplit('.').next().unwrap_or(second),
+                fields: Vec::new(),
+                places: HashMap::default(),
+                always: Vec::new(),
+                map_type,
+            });
         } else if let Some(owner) = types.last_mut() {
             owner.fields.push(parse_field(first, second, words));
         }
     }
     for owner in &mut types {
         owner.fields.sort_by_key(|field| field.name);
+        owner.fields.shrink_to_fit();
+        owner.places = owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
         owner.always = (0..owner.fields.len()).filter(|place| owner.fields[*place].always).collect();
     }
     types.into_iter().map(|owner| (owner.name, owner))

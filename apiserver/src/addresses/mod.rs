@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use jiff::Timestamp;
 use kontiki_api::{
     field::FieldError,
-    object::{meta, stored_bytes, text},
+    object::{Pointer, meta, stored_bytes, text},
     registry,
     resources::IP_ADDRESSES,
 };
@@ -114,7 +114,7 @@ impl Choice<'_> {
 }
 
 fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
-    service.pointer(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    service.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// What somebody is told whose address cannot be had: all that were asked for, with a gap for each that was not.

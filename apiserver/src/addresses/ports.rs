@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use kontiki_api::{field::FieldError, object::text};
+use kontiki_api::{
+    field::FieldError,
+    object::{Pointer, text},
+};
 use serde_json::{Value, json};
 
 use super::{Choice, Refusal};
@@ -78,7 +81,7 @@ fn number(value: &Value) -> u64 {
 }
 
 fn entries(service: &Value) -> impl Iterator<Item = &Value> {
-    service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten()
+    service.at("/spec/ports").and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Whether nodes tell a balancer if they have endpoints.
@@ -108,7 +111,7 @@ pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
 fn gives(service: &Value) -> bool {
     match text(service, "/spec/type") {
         "NodePort" => true,
-        "LoadBalancer" => service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)),
+        "LoadBalancer" => service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)),
         _ => false,
     }
 }
@@ -118,7 +121,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
     let reachable = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
     let gives = gives(service);
     let mut chosen = Chosen { choice, own: held(service), before: old.map(held).unwrap_or_default() };
-    let mut entries = service.pointer_mut("/spec/ports").map(Value::take).unwrap_or_default();
+    let mut entries = service.at_mut("/spec/ports").map(Value::take).unwrap_or_default();
     for index in 0..entries.as_array().map_or(0, Vec::len) {
         let wanted = number(&entries[index]["nodePort"]);
         if !reachable {
@@ -133,7 +136,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
             entries[index]["nodePort"] = json!(port);
         }
     }
-    if let Some(place) = service.pointer_mut("/spec/ports") {
+    if let Some(place) = service.at_mut("/spec/ports") {
         *place = entries;
     }
     if needs_health_check(service) {

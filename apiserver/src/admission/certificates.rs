@@ -5,7 +5,7 @@
 use async_trait::async_trait;
 use kontiki_api::{
     field::FieldError,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     resources::CERTIFICATE_SIGNING_REQUESTS,
     status::Status,
 };
@@ -161,8 +161,7 @@ impl Plugin for CertificateSigning {
 
 /// Whether a status brings a certificate, or a condition beside those that only say how it came.
 fn is_signed_or_failed(new: &Value, old: &Value) -> bool {
-    new.pointer("/status/certificate") != old.pointer("/status/certificate")
-        || new.pointer("/status/conditions") != old.pointer("/status/conditions")
+    new.at("/status/certificate") != old.at("/status/certificate") || new.at("/status/conditions") != old.at("/status/conditions")
 }
 
 /// Nobody becomes a master by a certificate.

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::meta,
+    object::{Pointer, meta},
     resources::{INGRESS_CLASSES, INGRESSES},
     status::Status,
 };
@@ -37,7 +37,7 @@ impl Plugin for DefaultIngressClass {
     }
 
     async fn mutate(&self, server: &ApiServer, _: &Request<'_>, ingress: &mut Value, _: &Value) -> Result<(), Status> {
-        let named = ingress.pointer("/spec/ingressClassName").is_some_and(|class| !class.is_null());
+        let named = ingress.at("/spec/ingressClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(ingress, CLASS_ANNOTATION).is_some() {
             return Ok(());
         }

@@ -6,7 +6,7 @@
 use async_trait::async_trait;
 use kontiki_api::{
     field::FieldError,
-    object::meta,
+    object::{Pointer, meta},
     resources::{NAMESPACES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS},
     status::Status,
 };
@@ -46,7 +46,7 @@ impl Plugin for DeviceAdminAccess {
 
 /// The requests that want such access, each with what is wrong if the namespace does not allow it.
 fn asked(object: &Value) -> Vec<FieldError> {
-    let devices = object.pointer("/spec/devices").or_else(|| object.pointer("/spec/spec/devices"));
+    let devices = object.at("/spec/devices").or_else(|| object.at("/spec/spec/devices"));
     let requests = devices.and_then(|devices| devices["requests"].as_array()).into_iter().flatten().enumerate();
     let wants = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
     wants

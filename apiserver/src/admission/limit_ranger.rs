@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use async_trait::async_trait;
 use kontiki_api::{
     kinds::pod::resources::{Amounts, amounts, pod_limits, pod_requests},
-    object::meta,
+    object::{Pointer, meta},
     quantity::Quantity,
     resources::{LIMIT_RANGES, PERSISTENT_VOLUME_CLAIMS, PODS},
     status::Status,
@@ -42,7 +42,7 @@ impl Plugin for LimitRanger {
                 set_defaults(object, &range);
             }
             // What it asks for as a whole follows from what its containers ask for now.
-            if object.pointer("/spec/resources/limits").is_some() {
+            if object.at("/spec/resources/limits").is_some() {
                 request.resource.stored().strategy.set_defaults(object);
             }
         }
@@ -67,7 +67,7 @@ impl Plugin for LimitRanger {
 }
 
 fn limits(range: &Value) -> impl Iterator<Item = &Value> {
-    range.pointer("/spec/limits").and_then(Value::as_array).into_iter().flatten()
+    range.at("/spec/limits").and_then(Value::as_array).into_iter().flatten()
 }
 
 fn entries<'a>(limit: &'a Value, field: &str) -> impl Iterator<Item = (&'a String, &'a Value)> {
@@ -83,7 +83,7 @@ fn set_defaults(pod: &mut Value, range: &Value) {
     }
     let mut notes = Vec::new();
     for (list, what) in [("containers", "container"), ("initContainers", "init container")] {
-        let Some(containers) = pod.pointer_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut) else { continue };
+        let Some(containers) = pod.at_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut) else { continue };
         for container in containers {
             let name = container["name"].as_str().unwrap_or_default().to_owned();
             for (field, word, defaults) in [("requests", "request", &requests), ("limits", "limit", &limit_defaults)] {
@@ -103,7 +103,7 @@ fn set_defaults(pod: &mut Value, range: &Value) {
 
 /// Adds what is missing; names of what was added, sorted.
 fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Vec<String> {
-    let mut own = container.pointer(&format!("/resources/{field}")).and_then(Value::as_object).cloned().unwrap_or_default();
+    let mut own = container.at(&format!("/resources/{field}")).and_then(Value::as_object).cloned().unwrap_or_default();
     let mut set: Vec<String> = defaults.keys().filter(|name| !own.contains_key(*name)).cloned().collect();
     set.sort();
     for name in &set {
@@ -118,7 +118,7 @@ fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Ve
 fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
     let mut errors = Vec::new();
     let containers = ["/spec/containers", "/spec/initContainers"].into_iter();
-    let containers: Vec<&Value> = containers.filter_map(|list| pod.pointer(list)?.as_array()).flatten().collect();
+    let containers: Vec<&Value> = containers.filter_map(|list| pod.at(list)?.as_array()).flatten().collect();
     for limit in limits(range) {
         match limit["type"].as_str() {
             Some("Container") => {

@@ -1,4 +1,4 @@
-//! What plugins look up.
+//! What plugins look up. Who owns the fields of these objects is left out.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{
 
 /// An object: from the cache, and from the store where the cache has none.
 pub async fn find(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
-    Ok(find_encoded(server, key, namespace, name).await?.map(|found| found.encoded.value()))
+    Ok(find_encoded(server, key, namespace, name).await?.map(|found| found.encoded.value_without_owners()))
 }
 
 /// The same without decoding it.
@@ -48,5 +48,5 @@ pub fn listed(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Valu
     let objects = snapshot
         .range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded))
         .take_while(|(own, _)| own.starts_with(&prefix));
-    objects.map(|(_, object)| object.encoded.value()).collect()
+    objects.map(|(_, object)| object.encoded.value_without_owners()).collect()
 }

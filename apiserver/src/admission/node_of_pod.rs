@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use kontiki_api::{
     kinds::pod::{features, resources::pod_requests},
-    object::{meta, text},
+    object::{Pointer, meta, text},
     quantity::Quantity,
     registry,
     resources::{NODES, PODS},
@@ -82,7 +82,7 @@ impl Plugin for NodeDeclaredFeatureValidator {
 }
 
 fn missing(needed: &[&'static str], node: &Value) -> Vec<&'static str> {
-    let declared = node.pointer("/status/declaredFeatures").and_then(Value::as_array);
+    let declared = node.at("/status/declaredFeatures").and_then(Value::as_array);
     let has = |name: &&&str| declared.into_iter().flatten().any(|declared| declared == **name);
     needed.iter().filter(|name| !has(name)).copied().collect()
 }

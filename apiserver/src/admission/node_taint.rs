@@ -1,7 +1,7 @@
 //! `TaintNodesByCondition`: a new node takes no pods before its controller has seen it ready.
 
 use async_trait::async_trait;
-use kontiki_api::{resources::NODES, status::Status};
+use kontiki_api::{object::Pointer, resources::NODES, status::Status};
 use serde_json::{Value, json};
 
 use super::{Operation, Plugin, Request};
@@ -29,7 +29,7 @@ impl Plugin for TaintNodesByCondition {
 }
 
 fn taint(node: &mut Value) {
-    let mut taints = node.pointer("/spec/taints").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut taints = node.at("/spec/taints").and_then(Value::as_array).cloned().unwrap_or_default();
     if !taints.iter().any(|taint| taint["key"] == NOT_READY) {
         taints.push(json!({ "key": NOT_READY, "effect": "NoSchedule" }));
         node["spec"]["taints"] = Value::Array(taints);

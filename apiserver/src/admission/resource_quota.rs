@@ -11,7 +11,7 @@ use std::{collections::HashMap, sync::Arc};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use kontiki_api::{
-    object::meta,
+    object::{Pointer, meta},
     quota::{self, Change, Evaluator, ExtendedResources, Limited, Uncovered},
     resources::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS},
     status::Status,
@@ -124,7 +124,7 @@ async fn extended_resources(server: &ApiServer, namespace: &str, claim: &Value) 
 
 /// Whether a change can add to what is used: of a running pod only a change of its scope or a resize can.
 fn is_worth_counting(request: &Request<'_>, object: &Value, old: &Value) -> bool {
-    let deadline = |pod: &Value| pod.pointer("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
+    let deadline = |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
     let pod_update = request.operation == Operation::Update && request.resource.key.plural == "pods";
     !pod_update || request.subresource == "resize" || deadline(object) != deadline(old)
 }

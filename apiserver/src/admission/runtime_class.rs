@@ -3,7 +3,7 @@
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::text,
+    object::{Pointer, text},
     quota::List,
     resources::{PODS, RUNTIME_CLASSES},
     status::Status,
@@ -48,7 +48,7 @@ async fn find(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<
 }
 
 fn overhead(class: &Value) -> Option<&Value> {
-    class.pointer("/overhead/podFixed").filter(|overhead| !overhead.is_null())
+    class.at("/overhead/podFixed").filter(|overhead| !overhead.is_null())
 }
 
 fn same(one: Option<&Value>, other: Option<&Value>) -> bool {
@@ -58,14 +58,14 @@ fn same(one: Option<&Value>, other: Option<&Value>) -> bool {
 /// Gives a pod the class's overhead, node selector and tolerations.
 fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     if let Some(fixed) = overhead(class) {
-        let own = pod.pointer("/spec/overhead").filter(|own| own.as_object().is_some_and(|own| !own.is_empty()));
+        let own = pod.at("/spec/overhead").filter(|own| own.as_object().is_some_and(|own| !own.is_empty()));
         if own.is_some() && !same(own, Some(fixed)) {
             return Err("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead".to_owned());
         }
         pod["spec"]["overhead"] = fixed.clone();
     }
     let Some(scheduling) = class.get("scheduling").filter(|scheduling| scheduling.is_object()) else { return Ok(()) };
-    let mut selector = pod.pointer("/spec/nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
+    let mut selector = pod.at("/spec/nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
     for (key, wanted) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
         if let Some(own) = selector.get(key).filter(|own| *own != wanted) {
             let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -79,7 +79,7 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     if !selector.is_empty() {
         pod["spec"]["nodeSelector"] = Value::Object(selector);
     }
-    let mut tolerations = pod.pointer("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut tolerations = pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
     for added in scheduling["tolerations"].as_array().into_iter().flatten() {
         if !tolerations.contains(added) {
             tolerations.push(added.clone());
@@ -92,7 +92,7 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
 }
 
 fn check_overhead(pod: &Value, class: &Value) -> Result<(), &'static str> {
-    let own = pod.pointer("/spec/overhead").filter(|own| !own.is_null());
+    let own = pod.at("/spec/overhead").filter(|own| !own.is_null());
     match overhead(class) {
         Some(fixed) if !same(own, Some(fixed)) => {
             Err("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead")

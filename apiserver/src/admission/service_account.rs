@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::{meta, text},
+    object::{Pointer, meta, text},
     resources::{PODS, SERVICE_ACCOUNTS},
     status::Status,
 };
@@ -108,8 +108,8 @@ fn check_mirror(pod: &Value) -> Result<(), &'static str> {
     if names_secrets(pod) {
         return Err("a mirror pod may not reference secrets");
     }
-    let volumes = pod.pointer("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
-    let mut sources = volumes.filter_map(|volume| volume.pointer("/projected/sources")?.as_array()).flatten();
+    let volumes = pod.at("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
+    let mut sources = volumes.filter_map(|volume| volume.at("/projected/sources")?.as_array()).flatten();
     if sources.any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object)) {
         return Err("a mirror pod may not use ServiceAccountToken volume projections");
     }
@@ -118,16 +118,16 @@ fn check_mirror(pod: &Value) -> Result<(), &'static str> {
 
 /// Adds the token's volume and the account's pull secrets.
 fn mount(pod: &mut Value, account: &Value, suffix: &str) {
-    if pod.pointer("/spec/imagePullSecrets").and_then(Value::as_array).is_none_or(Vec::is_empty)
+    if pod.at("/spec/imagePullSecrets").and_then(Value::as_array).is_none_or(Vec::is_empty)
         && let Some(secrets) = account.get("imagePullSecrets").filter(|secrets| secrets.is_array())
     {
         pod["spec"]["imagePullSecrets"] = secrets.clone();
     }
-    let wanted = pod.pointer("/spec/automountServiceAccountToken").or(account.get("automountServiceAccountToken"));
+    let wanted = pod.at("/spec/automountServiceAccountToken").or(account.get("automountServiceAccountToken"));
     if wanted == Some(&json!(false)) {
         return;
     }
-    let volumes = pod.pointer("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
+    let volumes = pod.at("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
     let known = volumes.map(|volume| text(volume, "/name")).find(|name| name.starts_with(VOLUME)).map(str::to_owned);
     let is_there = known.is_some();
     let volume = known.unwrap_or_else(|| format!("{VOLUME}{suffix}"));
@@ -150,7 +150,7 @@ fn mount(pod: &mut Value, account: &Value, suffix: &str) {
     if is_there || !needed {
         return;
     }
-    let mut volumes = pod.pointer("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut volumes = pod.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
     volumes.push(json!({
         "name": volume,
         "projected": {

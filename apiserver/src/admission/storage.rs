@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::{meta, text},
+    object::{Pointer, meta, text},
     quota::Amount,
     resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES, VOLUME_ATTRIBUTES_CLASSES},
     status::Status,
@@ -30,7 +30,7 @@ impl Plugin for DefaultStorageClass {
     }
 
     async fn mutate(&self, server: &ApiServer, _: &Request<'_>, claim: &mut Value, _: &Value) -> Result<(), Status> {
-        let named = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
+        let named = claim.at("/spec/storageClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(claim, BETA_CLASS).is_some() {
             return Ok(());
         }
@@ -55,7 +55,7 @@ impl Plugin for PersistentVolumeClaimResize {
     }
 
     async fn validate(&self, server: &ApiServer, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
-        let size = |claim: &Value| claim.pointer("/spec/resources/requests/storage").map(Amount::parse).unwrap_or_default();
+        let size = |claim: &Value| claim.at("/spec/resources/requests/storage").map(Amount::parse).unwrap_or_default();
         if size(new).quantity <= size(old).quantity {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! `DefaultTolerationSeconds`: how long a pod bears a node that fails, where it does not say.
 
 use async_trait::async_trait;
-use kontiki_api::{resources::PODS, status::Status};
+use kontiki_api::{object::Pointer, resources::PODS, status::Status};
 use serde_json::{Value, json};
 
 use super::{Operation, Plugin, Request};
@@ -44,7 +44,7 @@ impl Plugin for DefaultTolerationSeconds {
 }
 
 fn tolerate(pod: &mut Value, tolerated: Tolerated) {
-    let mut tolerations = pod.pointer("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut tolerations = pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
     let before = tolerations.len();
     for (key, seconds) in FAILING.into_iter().zip([tolerated.not_ready, tolerated.unreachable]) {
         let covers = |one: &Value| {

@@ -5,7 +5,7 @@
 //! Labels grant too: roles take in the rules of others that are labelled for it.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>
 
-use kontiki_api::{resources, resources::ResourceKey, status::Status};
+use kontiki_api::{object::Pointer, resources, resources::ResourceKey, status::Status};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -72,7 +72,7 @@ fn granting(object: &Value) -> Value {
 
 /// Whether a role takes in the rules of others.
 fn is_aggregated(role: &Value) -> bool {
-    role.pointer("/aggregationRule/clusterRoleSelectors").and_then(Value::as_array).is_some_and(|selectors| !selectors.is_empty())
+    role.at("/aggregationRule/clusterRoleSelectors").and_then(Value::as_array).is_some_and(|selectors| !selectors.is_empty())
 }
 
 struct Write<'a> {

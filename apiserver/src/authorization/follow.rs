@@ -96,7 +96,7 @@ fn set(target: Target<'_>, cache: &ResourceCache, object: &CachedObject, there: 
     let key = &cache.resource.key;
     let (namespace, name) = (object.namespace(), object.name());
     if key.group != "rbac.authorization.k8s.io" {
-        let value = there.then(|| object.encoded.value());
+        let value = there.then(|| object.encoded.value_without_owners());
         match target {
             Target::Shared(authorizer) => authorizer.graph.write().set(key.plural, namespace, name, value.as_ref()),
             Target::Own(_, graph) => graph.set(key.plural, namespace, name, value.as_ref()),

@@ -1,7 +1,10 @@
 //! The default roles and who has them: a table of v1.36's, and Kontiki's own few.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings>
 
-use kontiki_api::resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES, ResourceKey};
+use kontiki_api::{
+    object::Pointer,
+    resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES, ResourceKey},
+};
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("roles-1.36.txt");
@@ -139,7 +142,7 @@ pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
 
 /// Whether an administrator wants a role or binding left alone.
 fn is_taken_over(found: &Value) -> bool {
-    found.pointer("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|update| update == "false")
+    found.at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|update| update == "false")
 }
 
 /// What a role or binding that is there must become, `None` if nothing: rules, labels and subjects that are missing

@@ -1,12 +1,15 @@
 //! One object as the cache holds it: the bytes that clients get, and what selectors look at.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU32, Ordering},
+};
 
 use bytes::Bytes;
 use kontiki_api::{
     custom::strategy::Served,
     object::{Encoded, Header, ObjectError},
-    protobuf::encode as protobuf,
+    protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
 };
@@ -28,16 +31,18 @@ pub struct CachedObject {
     /// Revision of its last change.
     pub revision: i64,
     is_namespaced: bool,
+    /// Serial number of a version of its definition that serves it as it is stored; 0 while none is known to.
+    served_as_stored: AtomicU32,
     forms: OnceLock<Box<Forms>>,
 }
 
-/// Other forms of an object, made on first use: built-in kinds have a message, custom ones versions.
-#[derive(Debug)]
-enum Forms {
-    /// Its protobuf message, if it can be one.
-    Message(Option<Bytes>),
-    /// What a webhook makes of it.
-    Versions(Versions),
+/// Other forms of an object, each made on first use.
+#[derive(Debug, Default)]
+struct Forms {
+    protobuf: OnceLock<Option<Enveloped>>,
+    /// The message of its metadata alone.
+    partial: OnceLock<Option<Bytes>>,
+    versions: Versions,
 }
 
 impl CachedObject {
@@ -53,23 +58,43 @@ impl CachedObject {
         if self.is_namespaced { self.key.rsplit('/').nth(1).unwrap_or_default() } else { "" }
     }
 
-    /// Its protobuf message, without the envelope; made on first use. `None` for a kind that has none.
-    #[must_use]
-    pub fn protobuf(&self, resource: &Resource) -> Option<Bytes> {
-        let encode = || resource.type_().and_then(|type_| protobuf::message(type_, &self.encoded.value()));
-        match &**self.forms.get_or_init(|| Box::new(Forms::Message(encode()))) {
-            Forms::Message(message) => message.clone(),
-            Forms::Versions(_) => None,
-        }
+    fn forms(&self) -> &Forms {
+        self.forms.get_or_init(Box::default)
     }
 
-    /// What a conversion webhook has made of it; `None` for built-in kinds, which need none.
+    /// Its protobuf, as the resource has it that it is stored as. `None` for a kind that has none.
     #[must_use]
-    pub fn versions(&self) -> Option<&Versions> {
-        match &**self.forms.get_or_init(|| Box::new(Forms::Versions(Versions::default()))) {
-            Forms::Versions(versions) => Some(versions),
-            Forms::Message(_) => None,
-        }
+    pub fn protobuf(&self, resource: &Resource) -> Option<&Enveloped> {
+        self.forms().protobuf.get_or_init(|| resource.protobuf(&self.encoded)).as_ref()
+    }
+
+    /// The message of its `PartialObjectMetadata`.
+    #[must_use]
+    pub fn partial_message(&self) -> Option<Bytes> {
+        self.forms().partial.get_or_init(|| protobuf::partial_message(&self.encoded.metadata())).clone()
+    }
+
+    /// What the versions of its definition make of it, where that is something else than it is.
+    #[must_use]
+    pub fn versions(&self) -> &Versions {
+        &self.forms().versions
+    }
+
+    /// The object as a version serves it, if that is known.
+    #[must_use]
+    pub fn served(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
+        if self.is_served_as_stored(served) { Some(Arc::clone(self)) } else { self.forms.get()?.versions.get(served) }
+    }
+
+    /// Whether a version is known to find nothing to prune, default or convert.
+    #[must_use]
+    pub fn is_served_as_stored(&self, served: &Served) -> bool {
+        self.served_as_stored.load(Ordering::Relaxed) == served.version().serial
+    }
+
+    /// Takes note that it does not. Nearly all objects are like that, and need no room for it.
+    pub fn set_served_as_stored(&self, served: &Served) {
+        self.served_as_stored.store(served.version().serial, Ordering::Relaxed);
     }
 
     /// The same object with other bytes: as another version of its kind.
@@ -77,7 +102,16 @@ impl CachedObject {
     pub fn with_encoded(&self, encoded: Encoded) -> Self {
         let (key, header, fields) = (Arc::clone(&self.key), self.header.clone(), self.fields.clone());
         let (revision, is_namespaced) = (self.revision, self.is_namespaced);
-        Self { key, encoded, header, fields, revision, is_namespaced, forms: OnceLock::new() }
+        Self {
+            key,
+            encoded,
+            header,
+            fields,
+            revision,
+            is_namespaced,
+            served_as_stored: AtomicU32::new(0),
+            forms: OnceLock::new(),
+        }
     }
 
     /// Fields of custom resources change with their definition: they are read when they are asked for.
@@ -85,7 +119,7 @@ impl CachedObject {
         if !labels.matches(&self.header.labels) {
             return false;
         }
-        let object = self.encoded.value();
+        let object = self.encoded.value_without_owners();
         let values: Vec<(&str, String)> = fields
             .terms
             .iter()
@@ -140,14 +174,18 @@ pub fn decode_object(
 ) -> Result<CachedObject, ReadError> {
     let opened = encryption.open(resource, key, stored).map_err(ReadError::Sealed)?;
     let encoded = Encoded::from_stored(&opened.value, revision)?;
-    let header = Header::decode(&encoded.bytes())?;
-    let paths = resource.strategy.selectable_fields();
-    let fields = if paths.is_empty() {
-        Box::default()
-    } else {
-        let value = encoded.value();
-        paths.iter().map(|path| resource.strategy.field_value(&value, path).into_boxed_str()).collect()
-    };
+    let strategy = resource.strategy;
+    let (header, parts) = Header::decode(&encoded.line(), strategy.selected_parts())?;
+    let fields = strategy.selectable_fields().iter().map(|path| strategy.field_value(&parts, path).into_boxed_str()).collect();
     let is_namespaced = resource.key.namespaced;
-    Ok(CachedObject { key: key.into(), encoded, header, fields, revision, is_namespaced, forms: OnceLock::new() })
+    Ok(CachedObject {
+        key: key.into(),
+        encoded,
+        header,
+        fields,
+        revision,
+        is_namespaced,
+        served_as_stored: AtomicU32::new(0),
+        forms: OnceLock::new(),
+    })
 }

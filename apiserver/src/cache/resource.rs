@@ -7,7 +7,6 @@ use std::{
     time::Instant,
 };
 
-use bytes::Bytes;
 use imbl::OrdMap;
 use kontiki_api::registry::Resource;
 use parking_lot::{Mutex, RwLock};
@@ -40,7 +39,8 @@ pub enum Change {
 
 impl Change {
     /// The object after and before the change.
-    pub(super) fn states(&self) -> (Option<&Arc<CachedObject>>, Option<&Arc<CachedObject>>) {
+    #[must_use]
+    pub fn states(&self) -> (Option<&Arc<CachedObject>>, Option<&Arc<CachedObject>>) {
         match self {
             Self::Put(object, before) => (Some(object), before.as_ref()),
             Self::Delete(before) => (None, Some(before)),
@@ -58,12 +58,6 @@ pub struct Event {
 }
 
 impl Event {
-    /// Bytes of the object as the event's watcher gets them: a deletion carries its own revision.
-    #[must_use]
-    pub fn deleted_bytes(&self, object: &CachedObject) -> Bytes {
-        object.encoded.with_resource_version(self.revision)
-    }
-
     fn weight(&self) -> usize {
         match &self.change {
             Change::Put(object, _) | Change::Delete(object) => object.encoded.len(),

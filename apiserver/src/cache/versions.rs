@@ -1,4 +1,4 @@
-//! A custom object in the versions that a conversion webhook makes of it.
+//! A custom object in the versions that are made of it, by a conversion webhook or by the schema alone.
 //!
 //! In: a version, and the question that makes it. Out: the object in that version. What was answered is kept as long as the object
 //! and the definition's versions are, so that lists and watches ask once for each change, and need no webhook for what did not change.

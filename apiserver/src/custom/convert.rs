@@ -9,7 +9,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use futures::{FutureExt, future::try_join_all};
 use kontiki_api::{
     custom::{definition::Definition, strategy::Served},
-    object::Encoded,
+    object::{Encoded, stored_bytes},
     registry::Resource,
     status::Status,
 };
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::review;
 use crate::{
-    cache::{CachedObject, Versions},
+    cache::CachedObject,
     outbound::{self, Target},
     storage::Storage,
 };
@@ -42,10 +42,9 @@ fn defaulted(served: &Served, mut object: Value) -> Result<Value, Status> {
     Ok(object)
 }
 
-/// Where the versions of an object are kept that a webhook makes; `None` where the wanted one needs no webhook.
-fn made_by_webhook<'o>(served: &Served, object: &'o CachedObject) -> Option<&'o Versions> {
-    let asks = served.definition.webhook.is_some() && object.encoded.api_version() != served.api_version();
-    if asks { object.versions() } else { None }
+/// Whether a webhook makes the version of an object.
+fn needs_webhook(served: &Served, object: &CachedObject) -> bool {
+    served.definition.webhook.is_some() && object.encoded.api_version() != served.api_version()
 }
 
 fn only(shown: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
@@ -88,32 +87,27 @@ impl Storage {
         }
     }
 
-    /// The bytes of an object as a resource serves them.
-    pub async fn serve(&self, resource: &Resource, encoded: &Encoded) -> Result<Encoded, Status> {
-        if resource.strategy.custom().is_none() {
-            return Ok(encoded.clone());
-        }
-        let stored = encoded.value();
-        let served = self.to_served(resource, stored.clone()).await?;
-        encode(&stored, &served, encoded)
-    }
-
     /// A cached object as a resource serves it: who watches the same event, or has listed the object as it is, asks no webhook again.
     pub async fn serve_one(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
-        let Some(versions) = made_by_webhook(&served, &object) else { return self.serve_anew(resource, object).await };
+        if !needs_webhook(&served, &object) {
+            return self.serve_anew(resource, object).await;
+        }
         let ask = || {
             let (storage, served, object) = (self.clone(), served.clone(), Arc::clone(&object));
             async move { only(storage.serve_cached(&served, vec![object]).await?) }.boxed()
         };
-        versions.get_or_ask(&served, ask).await
+        object.versions().get_or_ask(&served, ask).await
     }
 
     /// A cached object as a resource serves it. A webhook is asked each time: whoever reads one object in its newest state sees what
     /// the webhook makes of it now, as in Kubernetes.
     pub async fn serve_anew(&self, resource: &Resource, object: Arc<CachedObject>) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
-        only(self.serve_cached(&served, vec![object]).await?)
+        match object.served(&served).filter(|_| !needs_webhook(&served, &object)) {
+            Some(known) => Ok(known),
+            None => only(self.serve_cached(&served, vec![object]).await?),
+        }
     }
 
     /// Cached objects as a resource serves them: one conversion for all that need it and were not converted yet.
@@ -123,33 +117,25 @@ impl Storage {
         objects: Vec<Arc<CachedObject>>,
     ) -> Result<Vec<Arc<CachedObject>>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(objects) };
-        let known: Vec<_> =
-            objects.iter().map(|object| made_by_webhook(&served, object).and_then(|versions| versions.get(&served))).collect();
+        let known: Vec<_> = objects.iter().map(|object| object.served(&served)).collect();
         let unknown = objects.into_iter().zip(&known).filter(|(_, known)| known.is_none()).map(|(object, _)| object).collect();
         let mut made = self.serve_cached(&served, unknown).await?.into_iter();
         Ok(known.into_iter().filter_map(|known| known.or_else(|| made.next())).collect())
     }
 
-    /// Converts cached objects, and keeps what a webhook has made of them.
+    /// Converts cached objects, and keeps what was made of them.
     async fn serve_cached(&self, served: &Served, objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Status> {
-        let stored: Vec<Value> = objects.iter().map(|object| object.encoded.value()).collect();
-        let whole = stored.iter().map(|object| defaulted(served, object.clone())).collect::<Result<_, _>>()?;
-        let wanted = served.api_version();
-        let converted = self.convert(&served.definition, &wanted, whole).await?;
-        let mut shown = Vec::with_capacity(objects.len());
-        for ((object, stored), mut converted) in objects.into_iter().zip(stored).zip(converted) {
-            if version_of(&stored) != wanted {
-                served.prune(&mut converted)?;
+        let (wanted, mut shown) = (served.api_version(), Vec::with_capacity(objects.len()));
+        // A webhook is asked about many at once. Without one, no more than one need be decoded at a time.
+        let at_once = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
+        for objects in objects.chunks(at_once) {
+            let whole = objects.iter().map(|object| defaulted(served, object.encoded.value())).collect::<Result<_, _>>()?;
+            for (object, mut converted) in objects.iter().zip(self.convert(&served.definition, &wanted, whole).await?) {
+                if object.encoded.api_version() != wanted {
+                    served.prune(&mut converted)?;
+                }
+                shown.push(keep(served, object, &converted)?);
             }
-            if converted == stored {
-                shown.push(object);
-                continue;
-            }
-            let made = Arc::new(object.with_encoded(encode(&stored, &converted, &object.encoded)?));
-            if let Some(versions) = made_by_webhook(served, &object) {
-                versions.keep(served, Arc::clone(&made));
-            }
-            shown.push(made);
         }
         Ok(shown)
     }
@@ -209,11 +195,17 @@ impl Storage {
     }
 }
 
-fn encode(stored: &Value, served: &Value, encoded: &Encoded) -> Result<Encoded, Status> {
-    if stored == served {
-        return Ok(encoded.clone());
+/// Keeps with an object what a version makes of it, and returns that.
+fn keep(served: &Served, object: &Arc<CachedObject>, made: &Value) -> Result<Arc<CachedObject>, Status> {
+    let bytes = stored_bytes(made);
+    if object.encoded.is_stored_as(&bytes) {
+        object.set_served_as_stored(served);
+        return Ok(Arc::clone(object));
     }
-    Encoded::from_value(served, encoded.resource_version()).map_err(|error| Status::internal_error(error.to_string()))
+    let encoded = Encoded::from_stored(&bytes, object.encoded.resource_version());
+    let made = Arc::new(object.with_encoded(encoded.map_err(|error| Status::internal_error(error.to_string()))?));
+    object.versions().keep(served, Arc::clone(&made));
+    Ok(made)
 }
 
 #[cfg(test)]

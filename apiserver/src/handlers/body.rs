@@ -90,10 +90,7 @@ pub fn json(call: &Call) -> Result<Bytes, Status> {
             let document = yaml::decode(&call.body).map_err(Status::bad_request)?;
             Ok(Bytes::from(document.value.to_string()))
         }
-        protobuf::MEDIA_TYPE => {
-            let value = protobuf::decode(&call.body).map_err(|error| Status::bad_request(error.to_string()))?;
-            Ok(Bytes::from(value.to_string()))
-        }
+        protobuf::MEDIA_TYPE => Ok(Bytes::from(from_protobuf(call)?.to_string())),
         _ => Err(Status::unsupported_media_type(&["application/json", YAML, protobuf::MEDIA_TYPE])),
     }
 }
@@ -153,9 +150,21 @@ pub fn decode(call: &Call, resource: &Resource, validation: FieldValidation) -> 
 }
 
 fn read(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
-    if media_type(call) != YAML {
-        return resource.decode(&json(call)?, validation);
+    match (&*media_type(call), Expected::of(resource)) {
+        (YAML, _) => read_yaml(call, resource, validation),
+        (protobuf::MEDIA_TYPE, Some(expected)) => match from_protobuf(call)? {
+            Value::Object(object) => decode::decode_object(object, expected, validation),
+            other => Err(Status::bad_request(decode::not_an_object(&other))),
+        },
+        _ => resource.decode(&json(call)?, validation),
     }
+}
+
+fn from_protobuf(call: &Call) -> Result<Value, Status> {
+    protobuf::decode(&call.body).map_err(|error| Status::bad_request(error.to_string()))
+}
+
+fn read_yaml(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
     // JSON keeps only one of two fields of a name: what the YAML had twice is told here.
     let document = yaml::decode(&call.body).map_err(Status::bad_request)?;
     let body = document.value.to_string();

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use kontiki_api::{
     field::FieldError,
     managed,
-    object::{self, meta},
+    object::{self, Pointer, meta},
     registry::Resource,
     resources::{NAMESPACES, SERVICES},
     status::Status,
@@ -139,7 +139,7 @@ impl Change<'_> {
                 errors
             }
             Part::Finalize => {
-                let finalizers = new.pointer("/spec/finalizers").cloned().unwrap_or_else(|| json!([]));
+                let finalizers = new.at("/spec/finalizers").cloned().unwrap_or_else(|| json!([]));
                 new.clone_from(old);
                 new["spec"]["finalizers"] = finalizers;
                 strategy.validate_part_update(self.part.name(), new, old)
@@ -177,7 +177,5 @@ pub(super) fn released(resource: &Resource, object: &Value) -> Guard {
 fn is_finished(resource: &Resource, object: &Value) -> bool {
     let grace = meta::get(object, "deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0);
     let none = |list: Option<&Value>| list.and_then(Value::as_array).is_none_or(Vec::is_empty);
-    grace == 0
-        && none(meta::get(object, "finalizers"))
-        && (resource.key != NAMESPACES || none(object.pointer("/spec/finalizers")))
+    grace == 0 && none(meta::get(object, "finalizers")) && (resource.key != NAMESPACES || none(object.at("/spec/finalizers")))
 }

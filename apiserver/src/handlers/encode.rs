@@ -1,17 +1,17 @@
 //! Objects in the form and encoding that the client asked for.
 //!
 //! What is asked for most, an object's own JSON, is the cache's own bytes; its protobuf is made on first use and kept
-//! beside them. Everything else is made for the one answer.
+//! beside them. Metadata alone is cut out of them. Everything else is decoded, and made for the one answer.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     object::{Encoded, list_chunks, meta},
-    protobuf::encode as protobuf,
+    protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     status::Status,
-    table::{self, IncludeObject},
+    table::{self, IncludeObject, PARTIAL, PARTIAL_LIST},
 };
 use serde_json::{Map, Value, json};
 
@@ -45,6 +45,9 @@ pub fn object(
     if accepted.is_plain() && resource.conversion.is_none() && is_stored {
         return Ok(response::json_bytes(code, encoded.line()));
     }
+    if is_stored && let Some(body) = Source::Own(encoded).without_decoding(resource, accepted) {
+        return Ok(whole(code, accepted, body));
+    }
     let mut value = encoded.value();
     if !is_stored {
         // What a dry run would create has no version.
@@ -61,15 +64,56 @@ pub fn cached(
     accepted: &Accepted,
     include: IncludeObject,
 ) -> Result<Response<Body>, Status> {
-    if accepted.form == Form::Object
-        && accepted.encoding == Encoding::Protobuf
-        && resource.conversion.is_none()
-        && let Some(message) = object.protobuf(resource)
+    if accepted.encoding == Encoding::Protobuf
+        && let Some(body) = Source::Cached(object).without_decoding(resource, accepted)
     {
-        let body = protobuf::envelope(&resource.key.api_version(), resource.key.kind, &message);
-        return Ok(response::with_body(code, accepted.encoding.media_type(), response::full(body)));
+        return Ok(whole(code, accepted, body));
     }
     self::object(code, resource, &object.encoded, accepted, include)
+}
+
+fn whole(code: StatusCode, accepted: &Accepted, body: Bytes) -> Response<Body> {
+    let body = if accepted.encoding == Encoding::Json { [&body[..], b"\n"].concat().into() } else { body };
+    response::with_body(code, accepted.encoding.media_type(), response::full(body))
+}
+
+/// An object that is to be shown.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    /// One of the cache, which keeps what is made of it.
+    Cached(&'a CachedObject),
+    /// One that nobody else gets.
+    Own(&'a Encoded),
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn encoded(self) -> &'a Encoded {
+        match self {
+            Self::Cached(object) => &object.encoded,
+            Self::Own(encoded) => encoded,
+        }
+    }
+
+    /// The object as it was asked for, where its bytes lead there without being decoded.
+    pub(super) fn without_decoding(self, resource: &Resource, accepted: &Accepted) -> Option<Bytes> {
+        if accepted.pretty || accepted.form == Form::Object && resource.conversion.is_some() {
+            return None;
+        }
+        match (&accepted.form, accepted.encoding, self) {
+            (Form::Object, Encoding::Json, _) => Some(self.encoded().bytes()),
+            (Form::Object, Encoding::Protobuf, Self::Cached(object)) => object.protobuf(resource).map(Enveloped::whole),
+            (Form::Object, Encoding::Protobuf, Self::Own(encoded)) => Some(resource.protobuf(encoded)?.whole()),
+            (Form::Partial(version), Encoding::Json, _) => Some(table::partial_json(self.encoded(), &meta_version(version))),
+            (Form::Partial(version), Encoding::Protobuf, _) => {
+                let message = match self {
+                    Self::Cached(object) => object.partial_message(),
+                    Self::Own(encoded) => protobuf::partial_message(&encoded.metadata()),
+                };
+                Some(Enveloped::new(&meta_version(version), PARTIAL, &message?).whole())
+            }
+            (Form::Table(_), ..) | (_, Encoding::Yaml, _) => None,
+        }
+    }
 }
 
 fn shown(resource: &Resource, value: Value, accepted: &Accepted, include: IncludeObject) -> Value {
@@ -118,41 +162,35 @@ pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
     }
 }
 
-/// A page of a list. Objects themselves are sent as the cache's own bytes, piece by piece.
+/// A page of a list, piece by piece. Objects themselves are sent as the cache's own bytes.
 pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: IncludeObject) -> Result<Response<Body>, Status> {
-    if accepted.form == Form::Object && !accepted.pretty && resource.conversion.is_none() {
-        match accepted.encoding {
-            Encoding::Json => return Ok(pieces(json_pieces(resource, page), accepted.encoding)),
-            Encoding::Protobuf => {
-                if let Some(parts) = protobuf_pieces(resource, page) {
-                    return Ok(pieces(parts, accepted.encoding));
-                }
-            }
-            Encoding::Yaml => {}
-        }
-    }
     let metadata = list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
-    let values: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
-    let shown = match &accepted.form {
-        Form::Object => {
-            let shown = |value| if resource.strategy.custom().is_some() { value } else { item(resource.to_served(value)) };
-            let items: Vec<Value> = values.into_iter().map(shown).collect();
-            json!({ "kind": resource.list_kind(), "apiVersion": resource.key.api_version(), "metadata": metadata, "items": items })
+    if accepted.encoding == Encoding::Protobuf
+        && let Some(parts) = protobuf_pieces(resource, page, &accepted.form, &metadata)
+    {
+        return Ok(response::of_pieces(StatusCode::OK, accepted.encoding.media_type(), parts));
+    }
+    let objects = page.objects.iter().map(|object| &object.encoded);
+    let parts = match &accepted.form {
+        Form::Object if resource.conversion.is_some() => {
+            let items: Vec<Value> = objects.map(|object| item(resource.to_served(object.value()))).collect();
+            let mut list =
+                json!({ "kind": resource.list_kind(), "apiVersion": resource.key.api_version(), "metadata": metadata });
+            list["items"] = items.into();
+            return value_in(StatusCode::OK, &list, accepted);
         }
-        Form::Partial(version) => {
-            let version = meta_version(version);
-            let items: Vec<_> = values.iter().map(|value| table::partial_object_metadata(value, &version)).collect();
-            json!({ "kind": "PartialObjectMetadataList", "apiVersion": version, "metadata": metadata, "items": items })
-        }
+        Form::Object => json_pieces(resource, page),
+        Form::Partial(version) => table::partial_pieces(&meta_version(version), metadata, objects),
         Form::Table(version) => {
-            table::table(resource, &meta_version(version), metadata, values.iter(), Timestamp::now(), include)
+            table::table_pieces(resource, &meta_version(version), metadata, objects, Timestamp::now(), include)
         }
     };
-    value_in(StatusCode::OK, &shown, accepted)
-}
-
-fn pieces(pieces: Vec<Bytes>, encoding: Encoding) -> Response<Body> {
-    response::of_pieces(StatusCode::OK, encoding.media_type(), pieces)
+    if accepted.pretty || accepted.encoding == Encoding::Yaml {
+        let list = serde_json::from_slice(&parts.concat()).map_err(|error| Status::internal_error(error.to_string()))?;
+        return value_in(StatusCode::OK, &list, accepted);
+    }
+    // What has no protobuf is answered in JSON, and says so.
+    Ok(response::of_pieces(StatusCode::OK, Encoding::Json.media_type(), parts))
 }
 
 fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {
@@ -170,21 +208,20 @@ fn json_pieces(resource: &Resource, page: &Page) -> Vec<Bytes> {
     chunks.collect()
 }
 
-fn protobuf_pieces(resource: &Resource, page: &Page) -> Option<Vec<Bytes>> {
-    let metadata = list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
-    let head = protobuf::list_head(&metadata);
-    let mut parts = Vec::with_capacity(2 * page.objects.len() + 2);
-    parts.push(Bytes::new());
-    for object in &page.objects {
-        let message = object.protobuf(resource)?;
-        parts.push(protobuf::item_head(message.len()));
-        parts.push(message);
-    }
-    let length = parts.iter().map(Bytes::len).sum();
-    let (front, back) = protobuf::split_envelope(&resource.key.api_version(), &resource.list_kind(), &head, length);
-    parts[0] = front;
-    parts.push(back);
-    Some(parts)
+/// `None` where the cache's objects have no messages of that form.
+fn protobuf_pieces(resource: &Resource, page: &Page, form: &Form, metadata: &Map<String, Value>) -> Option<Vec<Bytes>> {
+    let objects = page.objects.iter();
+    let (version, kind, messages): (_, _, Option<Vec<Bytes>>) = match form {
+        Form::Object if resource.conversion.is_none() => {
+            let messages = objects.map(|object| object.protobuf(resource).map(Enveloped::message));
+            (resource.key.api_version(), resource.list_kind(), messages.collect())
+        }
+        Form::Partial(version) => {
+            (meta_version(version), PARTIAL_LIST.to_owned(), objects.map(|object| object.partial_message()).collect())
+        }
+        Form::Object | Form::Table(_) => return None,
+    };
+    Some(protobuf::list(&version, &kind, metadata, messages?))
 }
 
 /// An object as it stands in a list: the list names kind and version.

@@ -8,7 +8,7 @@ use kontiki_api::{
     field::FieldError,
     kinds::common::{AGE, column},
     managed::{self, FieldSet, OneVersion, Owned, Writer},
-    object::{meta, text},
+    object::{Pointer, meta, text},
     patch,
     registry::Resource,
     selector::LabelSelector,
@@ -73,7 +73,7 @@ fn scale_of(resource: &Resource, object: &Value) -> Value {
             metadata.insert(field.into(), value.clone());
         }
     }
-    let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).filter(|count| *count != 0);
+    let count = |pointer: &str| object.at(pointer).and_then(Value::as_i64).filter(|count| *count != 0);
     let mut spec = Map::new();
     spec.extend(count(&wanted).map(|count| ("replicas".to_owned(), count.into())));
     let mut status = Map::new();
@@ -91,7 +91,7 @@ fn selector_of(resource: &Resource, object: &Value) -> String {
         let path = served.version().scale.as_ref().map(|scale| scale.label_selector.clone()).unwrap_or_default();
         return if path.is_empty() { String::new() } else { text(object, &path).to_owned() };
     }
-    let Some(selector) = object.pointer("/spec/selector") else { return String::new() };
+    let Some(selector) = object.at("/spec/selector") else { return String::new() };
     let is_map = selector.as_object().is_some_and(|members| members.values().all(Value::is_string));
     let selector = if is_map { json!({ "matchLabels": selector }) } else { selector.clone() };
     LabelSelector::from_value(&selector).to_string()
@@ -99,7 +99,7 @@ fn selector_of(resource: &Resource, object: &Value) -> String {
 
 /// In the form that the client asked for.
 fn shown(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
-    let count = |pointer: &str| json!(scale.pointer(pointer).and_then(Value::as_i64).unwrap_or(0));
+    let count = |pointer: &str| json!(scale.at(pointer).and_then(Value::as_i64).unwrap_or(0));
     match &accepted.form {
         Form::Object => scale,
         Form::Partial(version) => table::partial_object_metadata(&scale, &encode::meta_version(version)),
@@ -125,7 +125,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         let accepted = negotiate::accept(&call.headers, resource)?;
         let object = server.storage.get(resource, namespace, name).await?.encoded.value();
         let wanted = replica_paths(resource).0;
-        if resource.strategy.custom().is_some() && object.pointer(&wanted).is_none_or(Value::is_null) {
+        if resource.strategy.custom().is_some() && object.at(&wanted).is_none_or(Value::is_null) {
             // Who scales would take no number for none: switched off.
             let path = wanted.replace('/', ".");
             return Err(Status::internal_error(format!("the spec replicas field {path:?} does not exist")));
@@ -224,7 +224,7 @@ fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value)
             format!("Precondition failed: UID in precondition: {}, UID in object meta: {}", meta::uid(scale), meta::uid(before));
         return Err(Status::conflict(resource.key.group, resource.key.plural, &name, &why));
     }
-    let replicas = scale.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
+    let replicas = scale.at("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
     if replicas < 0 && resource.strategy.custom().is_none() {
         let detail = "must be greater than or equal to 0";
         let error = FieldError::invalid("spec.replicas", &json!(replicas), detail);
@@ -232,7 +232,7 @@ fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value)
     }
     let (wanted, _) = replica_paths(resource);
     let old = resource.strategy.custom().map(|_| object.clone());
-    if object.pointer(&wanted).and_then(Value::as_i64) != Some(replicas) {
+    if object.at(&wanted).and_then(Value::as_i64) != Some(replicas) {
         set_at(&mut object, &wanted, json!(replicas));
         let generation = meta::generation(&object) + 1;
         meta::set(&mut object, "generation", generation);

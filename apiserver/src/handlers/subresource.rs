@@ -4,7 +4,7 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     field::FieldError,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     registry::Resource,
     resources::PODS,
     status::Status,
@@ -93,7 +93,7 @@ fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
     if !current.is_empty() {
         return Err(conflict(&format!("pod {} is already assigned to node {current:?}", meta::name(&pod))));
     }
-    if pod.pointer("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|gates| !gates.is_empty()) {
+    if pod.at("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|gates| !gates.is_empty()) {
         return Err(conflict(&format!("pod {} has non-empty .spec.schedulingGates", meta::name(&pod))));
     }
     pod["spec"]["nodeName"] = binding["target"]["name"].clone();
@@ -109,7 +109,7 @@ fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
         "type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": meta::time(now),
         "observedGeneration": pod["metadata"]["generation"],
     });
-    let mut conditions = pod.pointer("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut conditions = pod.at("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(condition);
     pod["status"]["conditions"] = Value::Array(conditions);

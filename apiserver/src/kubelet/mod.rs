@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use kontiki_api::{
-    object::{meta, text},
+    object::{Pointer, meta, text},
     registry,
     resources::{NODES, PODS, ResourceKey},
     status::Status,
@@ -135,7 +135,7 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     }
     let node = fetch(server, &NODES, "", node).await?;
     let without = || {
-        let known = node.pointer("/status/addresses").and_then(Value::as_array).into_iter().flatten();
+        let known = node.at("/status/addresses").and_then(Value::as_array).into_iter().flatten();
         let known: Vec<String> = known.map(|one| format!("{{{} {}}}", text(one, "/type"), text(one, "/address"))).collect();
         Status::failure(500, "", format!("no preferred addresses found; known addresses: [{}]", known.join(" ")))
     };
@@ -146,9 +146,9 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
 /// Address and port of a node's kubelet: the first address of the first of these types that the node has.
 #[must_use]
 pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
-    let addresses = node.pointer("/status/addresses")?.as_array()?;
+    let addresses = node.at("/status/addresses")?.as_array()?;
     let address = types.iter().find_map(|wanted| addresses.iter().find(|address| text(address, "/type") == wanted))?;
-    let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
+    let port = node.at("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
     let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0).unwrap_or(PORT);
     Some((text(address, "/address").to_owned(), port))
 }

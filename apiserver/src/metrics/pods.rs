@@ -9,7 +9,7 @@ use std::{
 
 use kontiki_api::{
     kinds::pod::resources::{Amounts, pod_limits, pod_requests},
-    object::{meta, text},
+    object::{Pointer, meta, text},
     registry,
     resources::PODS,
 };
@@ -53,7 +53,7 @@ impl Collector for Pods {
         for (name, help, total) in totals {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for pod in &pods {
-                let priority = pod.pointer("/spec/priority").map(ToString::to_string).unwrap_or_default();
+                let priority = pod.at("/spec/priority").map(ToString::to_string).unwrap_or_default();
                 for (resource, amount) in total(&pod["spec"]).into_iter().filter(|(_, amount)| !amount.is_zero()) {
                     let labels = [
                         ("namespace", meta::namespace(pod)),

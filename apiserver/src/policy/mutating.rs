@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use kontiki_api::{
     decode::strict_error,
     managed::{self, Owned},
+    object::Pointer,
     patch::{self, JsonPatchError},
     registry::Resource,
     resources::{MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS},
@@ -31,7 +32,7 @@ const TYPE: [&str; 2] = ["apiVersion", "kind"];
 pub struct MutatingAdmissionPolicy;
 
 fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    value.at(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// The object with what an apply configuration sets: lists and maps are merged as their schema says.

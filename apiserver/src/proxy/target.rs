@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use kontiki_api::{
-    object::text,
+    object::{Pointer, text},
     registry,
     resources::{ENDPOINT_SLICES, NODES, PODS, ResourceKey, SERVICES},
     selector::{LabelSelector, Requirement},
@@ -44,7 +44,7 @@ async fn fetch(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &st
 }
 
 fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// A pod's own address; its first declared port where none is named.
@@ -140,7 +140,7 @@ fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoi
         let named = items(slice, "/ports").find(|own| own["name"].as_str().unwrap_or_default() == port);
         let Some(port) = named.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { continue };
         for endpoint in items(slice, "/endpoints") {
-            let ready = endpoint.pointer("/conditions/ready").and_then(Value::as_bool).unwrap_or(true);
+            let ready = endpoint.at("/conditions/ready").and_then(Value::as_bool).unwrap_or(true);
             let target = &endpoint["targetRef"];
             let is_pod = target["kind"] == "Pod" && target["namespace"] == namespace;
             let address = endpoint["addresses"][0].as_str().filter(|address| is_reachable(address));

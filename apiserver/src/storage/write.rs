@@ -111,28 +111,23 @@ impl Storage {
     /// Begins to change or remove an object.
     pub async fn begin<'a>(&'a self, resource: &'a Resource, namespace: &str, name: &str) -> Result<Transaction<'a>, Status> {
         let key = keys::object(resource, namespace, name);
-        let missing = Status::not_found(resource.key.group, resource.key.plural, name);
         let cached = self.caches.of(resource).and_then(|cache| cache.get(&key));
         // A change from a stale object fails its compare and is computed again from the answer;
         // but an error computed from one must not be told before a fresh read.
         let fresh = cached.is_none();
+        let is_served =
+            cached.as_ref().zip(resource.strategy.custom()).is_some_and(|(object, served)| object.is_served_as_stored(&served));
         let current = match cached {
             // How it lies in the store is asked when nothing else is a reason to write it.
             Some(object) => Current { object: object.encoded.clone(), stale: false },
-            None => self.read(resource, &key).await?.ok_or_else(|| missing.clone())?,
+            None => self
+                .read(resource, &key)
+                .await?
+                .ok_or_else(|| Status::not_found(resource.key.group, resource.key.plural, name))?,
         };
-        let modified = Status::modified(resource.key.group, resource.key.plural, name);
-        Ok(Transaction {
-            storage: self,
-            resource,
-            key,
-            before: self.to_served(resource, current.object.value()).await?,
-            current,
-            fresh,
-            attempt: 0,
-            missing,
-            modified,
-        })
+        let stored = current.object.value();
+        let before = if is_served { stored } else { self.to_served(resource, stored).await? };
+        Ok(Transaction { storage: self, resource, key, before, current, fresh, attempt: 0 })
     }
 
     /// Changes or removes an object. `change` sees the current object, with its resource version,
@@ -243,8 +238,6 @@ pub struct Transaction<'a> {
     /// Whether `current` was read after the transaction began.
     fresh: bool,
     attempt: usize,
-    missing: Status,
-    modified: Status,
 }
 
 impl Transaction<'_> {
@@ -268,14 +261,14 @@ impl Transaction<'_> {
             Err(error) if !self.fresh => return if self.is_current().await? { Err(error) } else { Ok(None) },
             outcome => outcome?,
         };
-        let revision = resource_version(&self.before);
+        let revision = self.resource_version();
         let mut request = pb::TxnRequest { compare: vec![is_at(&self.key, revision)], ..pb::TxnRequest::default() };
         let (mut written, mut served) = (None, Bytes::new());
         let guard = match &outcome {
             Outcome::Store(object, guard) => {
                 let stored;
                 (served, stored) = self.storage.both_bytes(self.resource, object).await?;
-                if stored == self.current.object.stored() && *guard == Guard::default() && !self.current.stale {
+                if self.current.object.is_stored_as(&stored) && *guard == Guard::default() && !self.current.stale {
                     if self.fresh || self.is_current().await? && !self.current.stale {
                         return encode(&stored_bytes(&self.before), revision).map(Written::Unchanged).map(Some);
                     }
@@ -311,13 +304,13 @@ impl Transaction<'_> {
         if let Some(unknown) = unknown {
             return Err(unknown);
         }
-        let Some(pair) = found else { return Err(self.missing.clone()) };
+        let Some(pair) = found else { return Err(self.refusal(Status::not_found)) };
         if pair.mod_revision == revision {
             return Ok(Some(Written::Taken(refusals(&answer, guard))));
         }
         self.attempt += 1;
         if self.attempt == ATTEMPTS_MAX {
-            return Err(self.modified.clone());
+            return Err(self.refusal(Status::modified));
         }
         match self.attempt - 1 {
             0 => self.decide_from(self.storage.current(self.resource, &self.key, &pair).await?).await?,
@@ -338,9 +331,14 @@ impl Transaction<'_> {
         Ok(None)
     }
 
+    /// A refusal that names the object.
+    fn refusal(&self, make: fn(&str, &str, &str) -> Status) -> Status {
+        make(self.resource.key.group, self.resource.key.plural, self.key.rsplit('/').next().unwrap_or_default())
+    }
+
     /// Reads the object; whether it is still the one from which was decided.
     async fn is_current(&mut self) -> Result<bool, Status> {
-        let current = self.storage.read(self.resource, &self.key).await?.ok_or_else(|| self.missing.clone())?;
+        let current = self.storage.read(self.resource, &self.key).await?.ok_or_else(|| self.refusal(Status::not_found))?;
         let is_same = current.object.resource_version() == self.resource_version();
         self.decide_from(current).await?;
         Ok(is_same)
@@ -356,10 +354,6 @@ impl Transaction<'_> {
 
 pub(super) fn encode(stored: &[u8], revision: i64) -> Result<Encoded, Status> {
     Encoded::from_stored(stored, revision).map_err(|error| Status::internal_error(error.to_string()))
-}
-
-fn resource_version(object: &Value) -> i64 {
-    kontiki_api::object::text(object, "/metadata/resourceVersion").parse().unwrap_or(0)
 }
 
 pub(super) fn revision_of(answer: &pb::TxnResponse) -> i64 {

@@ -17,7 +17,7 @@ use crate::{
         status::check_conditions,
     },
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     selector::quoted,
     strategy::Column,
 };
@@ -143,7 +143,7 @@ pub static MUTATING_ADMISSION_POLICY_BINDING: Kind = Kind {
 
 const MUTATING_BINDING: Kind = Kind {
     defaults: |object| {
-        if let Some(resources) = object.pointer_mut("/spec/matchResources") {
+        if let Some(resources) = object.at_mut("/spec/matchResources") {
             matching::set_defaults(resources);
         }
     },
@@ -160,7 +160,7 @@ const MUTATING_BINDING: Kind = Kind {
 };
 
 fn set_defaults(object: &mut Value) {
-    if let Some(resources) = object.pointer_mut("/spec/matchConstraints") {
+    if let Some(resources) = object.at_mut("/spec/matchConstraints") {
         matching::set_defaults(resources);
     }
     if let Some(spec) = map_of(object, "spec") {

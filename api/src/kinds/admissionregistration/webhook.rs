@@ -14,6 +14,7 @@ use crate::{
         webhook_client,
     },
     names,
+    object::Pointer,
     strategy::Column,
 };
 
@@ -51,7 +52,7 @@ const VALIDATING: Kind = Kind {
 fn set_defaults(object: &mut Value) {
     for webhook in items_mut(object, "/webhooks") {
         items_mut(webhook, "/rules").for_each(matching::set_rule_defaults);
-        if let Some(service) = webhook.pointer_mut("/clientConfig/service").and_then(Value::as_object_mut) {
+        if let Some(service) = webhook.at_mut("/clientConfig/service").and_then(Value::as_object_mut) {
             default(service, "port", 443);
         }
         let Some(webhook) = webhook.as_object_mut() else { continue };

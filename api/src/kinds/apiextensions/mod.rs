@@ -26,7 +26,7 @@ use crate::{
     },
     field::FieldError,
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     strategy::Column,
 };
 
@@ -62,7 +62,7 @@ fn set_defaults(object: &mut Value) {
         default(names, "singular", kind.to_lowercase());
         default(names, "listKind", format!("{kind}List"));
     }
-    if let Some(service) = spec["conversion"].pointer_mut("/webhook/clientConfig/service").and_then(Value::as_object_mut) {
+    if let Some(service) = spec["conversion"].at_mut("/webhook/clientConfig/service").and_then(Value::as_object_mut) {
         default(service, "port", 443);
     }
     for version in items_mut(object, "/spec/versions") {
@@ -96,7 +96,7 @@ fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
         schema.children().for_each(|child| collect(child, found));
     }
     let mut found = BTreeSet::new();
-    let schemas = items(object, "/spec/versions").filter_map(|version| version.pointer("/schema/openAPIV3Schema"));
+    let schemas = items(object, "/spec/versions").filter_map(|version| version.at("/schema/openAPIV3Schema"));
     schemas.for_each(|schema| collect(&Schema::parse(schema), &mut found));
     found
 }

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     custom::{costs, defaults, rules, schema::Schema, structural},
     field::FieldError,
+    object::Pointer,
 };
 
 /// What the root may say where objects have a status of their own: each of it also holds for the status alone.
@@ -43,7 +44,7 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
     if root.is_absent() {
         return;
     }
-    if version.pointer("/subresources/status").is_some_and(Value::is_object) {
+    if version.at("/subresources/status").is_some_and(Value::is_object) {
         check_root(&root, errors);
     }
     if root.value["nullable"] == true {

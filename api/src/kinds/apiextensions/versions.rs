@@ -9,7 +9,7 @@ use super::{
     super::{check::At, kind::Errors},
     field_path, schema,
 };
-use crate::{field::FieldError, names};
+use crate::{field::FieldError, names, object::Pointer};
 
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
@@ -155,7 +155,7 @@ fn check_scale(scale: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_selectable(fields: &At<'_>, version: &Value, errors: &mut Errors) {
-    let Some(schema) = version.pointer("/schema/openAPIV3Schema").and_then(Value::as_object) else { return };
+    let Some(schema) = version.at("/schema/openAPIV3Schema").and_then(Value::as_object) else { return };
     let mut seen = BTreeSet::new();
     for path in fields.each().map(|field| field.get("jsonPath")) {
         if !path.must_be_set(errors) {

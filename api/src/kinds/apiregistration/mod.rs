@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     names,
-    object::{meta, set_condition, text},
+    object::{Pointer, meta, set_condition, text},
 };
 
 /// Reason and message of the condition of what the server serves itself.
@@ -20,7 +20,7 @@ pub static API_SERVICE: Kind = Kind {
     name: names::path_segment,
     status_keeps: crate::strategy::USERS_METADATA,
     defaults: |object| {
-        if let Some(service) = object.pointer_mut("/spec/service").and_then(Value::as_object_mut) {
+        if let Some(service) = object.at_mut("/spec/service").and_then(Value::as_object_mut) {
             default(service, "port", 443);
         }
     },

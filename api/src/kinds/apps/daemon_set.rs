@@ -11,7 +11,7 @@ use crate::{
         pod::{set_template_defaults, validate_lasting_template, warnings},
         status, validate,
     },
-    object::meta,
+    object::{Pointer, meta},
 };
 
 /// Counts the templates that a set has had; v1 shows it as an annotation.
@@ -20,7 +20,7 @@ const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// DaemonSet.
 pub static DAEMON_SET: Kind = Kind {
     defaults: |object| {
-        if let Some(template) = object.pointer_mut("/spec/template") {
+        if let Some(template) = object.at_mut("/spec/template") {
             set_template_defaults(template);
         }
         // v1 has the annotation from the beginning: whoever writes the set owns it.
@@ -101,7 +101,7 @@ pub static DAEMON_SET: Kind = Kind {
             number("numberReady"),
             number("updatedNumberScheduled"),
             number("numberAvailable"),
-            json!(map_text(object.pointer("/spec/template/spec/nodeSelector"))),
+            json!(map_text(object.at("/spec/template/spec/nodeSelector"))),
             age(object, now),
         ];
         cells.extend(template_cells(object));

@@ -19,6 +19,7 @@ use crate::{
         warnings::of_claim_spec,
     },
     names,
+    object::Pointer,
 };
 
 /// What an update may change.
@@ -73,7 +74,7 @@ pub static STATEFUL_SET: Kind = Kind {
         column("Images", "string", 1, "Images of the template's containers."),
     ],
     cells: |object, now| {
-        let number = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+        let number = |pointer: &str| object.at(pointer).and_then(Value::as_i64).unwrap_or(0);
         let ready = format!("{}/{}", number("/status/readyReplicas"), number("/spec/replicas"));
         let [containers, images, _] = template_cells(object);
         vec![name(object), json!(ready), age(object, now), containers, images]
@@ -93,7 +94,7 @@ fn is_within_template(error: &FieldError) -> bool {
 }
 
 fn set_defaults(object: &mut Value) {
-    if let Some(template) = object.pointer_mut("/spec/template") {
+    if let Some(template) = object.at_mut("/spec/template") {
         set_template_defaults(template);
     }
     for claim in items_mut(object, "/spec/volumeClaimTemplates") {
@@ -173,7 +174,7 @@ fn with_claims(object: &Value) -> Value {
     if claims.is_empty() {
         return template;
     }
-    let own = template.pointer("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
+    let own = template.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
     let own = own.into_iter().filter(|volume| !claims.iter().any(|claim| volume["name"] == **claim));
     let claimed = claims.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
     let volumes: Vec<Value> = claimed.chain(own).collect();

@@ -13,7 +13,7 @@ use crate::{
         pod::warnings,
     },
     names,
-    object::text,
+    object::{Pointer, text},
     time_zone,
 };
 
@@ -30,7 +30,7 @@ pub static CRON_JOB: Kind = Kind {
         reasons
     },
     defaults: |object| {
-        if let Some(spec) = object.pointer_mut("/spec/jobTemplate/spec") {
+        if let Some(spec) = object.at_mut("/spec/jobTemplate/spec") {
             set_template_defaults(spec);
         }
         let Some(spec) = map_of(object, "spec") else { return };

@@ -14,7 +14,7 @@ use crate::{
         validate,
     },
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 /// Labels that tie pods to their job: older and newer names.
@@ -29,7 +29,7 @@ const MANY_COMPLETIONS_MAX: i64 = 10_000;
 /// Job.
 pub static JOB: Kind = Kind {
     defaults: |object| {
-        let labels = object.pointer("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
+        let labels = object.at("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
         let is_generated = object["spec"]["manualSelector"] != true;
         if let (Some(mut labels), Some(metadata)) = (labels, map_of(object, "metadata"))
             && metadata.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty)
@@ -58,6 +58,7 @@ pub static JOB: Kind = Kind {
     validate_update: check_update,
     validate_status: job_status::check,
     fields: &["status.successful"],
+    selected_parts: Some(&["status.succeeded"]),
     field_value: |object, _path| object["status"]["succeeded"].as_i64().unwrap_or(0).to_string(),
     warnings: |object, old| {
         warnings::of_name(object, old).into_iter().chain(spec_warnings(&At::root(object).get("spec"))).collect()
@@ -124,7 +125,7 @@ fn generate_selector(object: &mut Value) {
         if labels.get(label).is_none() {
             labels[label] = json!(value);
         }
-        let own = object.pointer_mut("/metadata/labels").and_then(|labels| labels.get_mut(label));
+        let own = object.at_mut("/metadata/labels").and_then(|labels| labels.get_mut(label));
         own.filter(|own| **own == "").into_iter().for_each(|own| *own = json!(value));
     }
     // A job without labels has its pods'.
@@ -291,7 +292,7 @@ fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
         return new.immutable_as("core.PodTemplateSpec", &old, errors);
     }
     for pointer in ["/nodeSelector", "/tolerations", "/schedulingGates", "/affinity/nodeAffinity"] {
-        put(&mut compared, pointer, template.pointer(pointer));
+        put(&mut compared, pointer, template.at(pointer));
     }
     // What is left of an affinity without the one for nodes says nothing.
     let says_nothing = |affinity: Option<&Value>| affinity.and_then(Value::as_object).is_none_or(Map::is_empty);
@@ -321,7 +322,7 @@ fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
             parent[field] = value.clone();
         }
         None => {
-            let parent = object.pointer_mut(parent).and_then(Value::as_object_mut);
+            let parent = object.at_mut(parent).and_then(Value::as_object_mut);
             parent.into_iter().for_each(|parent| drop(parent.remove(field)));
         }
     }

@@ -16,7 +16,7 @@ use crate::{
         warnings,
     },
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 /// Where the bytes may lie.
@@ -231,7 +231,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let source = |object: &Value| {
         let mut spec = object["spec"].clone();
         if let Some(csi) = spec.get_mut("csi").and_then(Value::as_object_mut)
-            && old.pointer("/spec/csi/controllerExpandSecretRef").is_none()
+            && old.at("/spec/csi/controllerExpandSecretRef").is_none()
         {
             csi.remove("controllerExpandSecretRef");
         }

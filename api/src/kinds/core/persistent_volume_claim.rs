@@ -14,7 +14,7 @@ use crate::{
         warnings,
     },
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     quantity::Quantity,
 };
 
@@ -141,7 +141,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     if new["spec"]["volumeMode"] != old["spec"]["volumeMode"] {
         At::new(&new["spec"]["volumeMode"], "volumeMode").invalid("field is immutable", errors);
     }
-    if old.pointer("/status/currentVolumeAttributesClassName").is_some() {
+    if old.at("/status/currentVolumeAttributesClassName").is_some() {
         let class = spec.get("volumeAttributesClassName");
         if class.is_absent() {
             class.forbidden("update to nil is forbidden when status.currentVolumeAttributesClassName is not nil", errors);

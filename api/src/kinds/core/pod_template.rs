@@ -8,7 +8,7 @@ use crate::kinds::{
     kind::Kind,
     pod::{set_template_defaults, validate_template, warnings},
 };
-use crate::object::text;
+use crate::object::{Pointer, text};
 
 /// PodTemplate.
 pub static POD_TEMPLATE: Kind = Kind {
@@ -28,7 +28,7 @@ pub static POD_TEMPLATE: Kind = Kind {
     cells: |object, _now| {
         let containers =
             |field: &str| joined(items(object, "/template/spec/containers").map(|container| text(container, field).to_owned()));
-        let labels = map_text(object.pointer("/template/metadata/labels"));
+        let labels = map_text(object.at("/template/metadata/labels"));
         vec![name(object), json!(containers("/name")), json!(containers("/image")), json!(labels)]
     },
     ..Kind::COUNTED

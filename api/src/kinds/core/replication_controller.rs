@@ -2,22 +2,25 @@
 
 use serde_json::{Value, json};
 
-use crate::kinds::{
-    check::{At, selects},
-    common::{AGE, NAME, age, column, default, map_of, map_text, name},
-    deployment::template_cells,
-    kind::{Errors, Kind},
-    pod::{set_template_defaults, validate_lasting_template, warnings},
-    replica_set,
+use crate::{
+    kinds::{
+        check::{At, selects},
+        common::{AGE, NAME, age, column, default, map_of, map_text, name},
+        deployment::template_cells,
+        kind::{Errors, Kind},
+        pod::{set_template_defaults, validate_lasting_template, warnings},
+        replica_set,
+    },
+    object::Pointer,
 };
 
 /// ReplicationController.
 pub static REPLICATION_CONTROLLER: Kind = Kind {
     defaults: |object| {
-        if let Some(template) = object.pointer_mut("/spec/template").filter(|template| !template.is_null()) {
+        if let Some(template) = object.at_mut("/spec/template").filter(|template| !template.is_null()) {
             set_template_defaults(template);
         }
-        let labels = object.pointer("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
+        let labels = object.at("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
         let Some(spec) = map_of(object, "spec") else { return };
         default(spec, "replicas", 1);
         let Some(labels) = labels else { return };
@@ -43,9 +46,9 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
         column("Selector", "string", 1, "Labels of its pods."),
     ],
     cells: |object, now| {
-        let number = |pointer: &str| json!(object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0));
+        let number = |pointer: &str| json!(object.at(pointer).and_then(Value::as_i64).unwrap_or(0));
         let [containers, images, _] = template_cells(object);
-        let selector = json!(map_text(object.pointer("/spec/selector")));
+        let selector = json!(map_text(object.at("/spec/selector")));
         vec![
             name(object),
             number("/spec/replicas"),

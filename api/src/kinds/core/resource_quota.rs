@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::quota_scopes;
-use crate::kinds::{
-    check::At,
-    common::{AGE, NAME, age, column, items, name},
-    kind::{Errors, Kind},
-    pod::requirements,
-    validate, warnings,
+use crate::{
+    kinds::{
+        check::At,
+        common::{AGE, NAME, age, column, items, name},
+        kind::{Errors, Kind},
+        pod::requirements,
+        validate, warnings,
+    },
+    object::Pointer,
 };
 
 /// Standard resources that come in whole numbers.
@@ -74,7 +77,7 @@ fn check_amounts(part: &At<'_>, field: &str, errors: &mut Errors) {
 
 /// `pods: 1/10` for each resource, in order of their names.
 fn amounts(object: &Value) -> impl Iterator<Item = String> {
-    let hard = object.pointer("/status/hard").and_then(Value::as_object);
+    let hard = object.at("/status/hard").and_then(Value::as_object);
     let mut resources: Vec<_> = hard.into_iter().flatten().collect();
     resources.sort_by_key(|(resource, _)| *resource);
     resources.into_iter().map(|(resource, hard)| {

@@ -10,7 +10,7 @@ use crate::{
         kind::{Errors, Kind},
         status::check_condition_types,
     },
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 /// Bits of a flow's hash from which its queues are dealt: choosing among more of them needs more.
@@ -24,15 +24,15 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
     validate_status: |new, _old, errors| check_condition_types(&At::root(new).get("status.conditions"), errors),
     defaults: |object| {
-        if let Some(exempt) = object.pointer_mut("/spec/exempt").and_then(Value::as_object_mut) {
+        if let Some(exempt) = object.at_mut("/spec/exempt").and_then(Value::as_object_mut) {
             default(exempt, "nominalConcurrencyShares", 0);
             default(exempt, "lendablePercent", 0);
         }
-        if let Some(limited) = object.pointer_mut("/spec/limited").and_then(Value::as_object_mut) {
+        if let Some(limited) = object.at_mut("/spec/limited").and_then(Value::as_object_mut) {
             default(limited, "nominalConcurrencyShares", 30);
             default(limited, "lendablePercent", 0);
         }
-        if let Some(queuing) = object.pointer_mut("/spec/limited/limitResponse/queuing").and_then(Value::as_object_mut) {
+        if let Some(queuing) = object.at_mut("/spec/limited/limitResponse/queuing").and_then(Value::as_object_mut) {
             for (field, value) in [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)] {
                 if queuing.get(field).is_none_or(|given| *given == 0) {
                     queuing.insert(field.to_owned(), value.into());

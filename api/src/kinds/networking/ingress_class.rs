@@ -10,7 +10,7 @@ use crate::{
         validate,
     },
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 const CONTROLLER_MAX: usize = 250;
@@ -18,7 +18,7 @@ const CONTROLLER_MAX: usize = 250;
 /// IngressClass.
 pub static INGRESS_CLASS: Kind = Kind {
     defaults: |object| {
-        if let Some(parameters) = object.pointer_mut("/spec/parameters").and_then(Value::as_object_mut) {
+        if let Some(parameters) = object.at_mut("/spec/parameters").and_then(Value::as_object_mut) {
             default(parameters, "scope", "Cluster");
         }
     },

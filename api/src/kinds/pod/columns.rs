@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::{
     duration,
     kinds::common::{AGE, NAME, age, column, items, name},
-    object::text,
+    object::{Pointer, text},
     strategy::Column,
 };
 
@@ -104,7 +104,7 @@ impl<'a> Summary<'a> {
             summary.look_at_main(pod, is_ready);
         }
         match text(pod, "/status/reason") {
-            _ if pod.pointer("/metadata/deletionTimestamp").is_none() => {}
+            _ if pod.at("/metadata/deletionTimestamp").is_none() => {}
             "NodeLost" => summary.status = "Unknown".into(),
             _ if matches!(text(pod, "/status/phase"), "Succeeded" | "Failed") => {}
             _ => summary.status = "Terminating".into(),
@@ -123,7 +123,7 @@ impl<'a> Summary<'a> {
             if goes_on {
                 beside.add(status);
             }
-            let terminated = status.pointer("/state/terminated");
+            let terminated = status.at("/state/terminated");
             if terminated.is_some_and(|state| state["exitCode"] == 0) {
                 continue;
             }
@@ -149,10 +149,10 @@ impl<'a> Summary<'a> {
             let waiting = text(status, "/state/waiting/reason");
             if !waiting.is_empty() {
                 self.status = waiting.to_owned();
-            } else if let Some(state) = status.pointer("/state/terminated") {
+            } else if let Some(state) = status.at("/state/terminated") {
                 self.status = ended(state);
                 error = if state["exitCode"] == 0 { error } else { Some(self.status.clone()) };
-            } else if status["ready"] == true && status.pointer("/state/running").is_some() {
+            } else if status["ready"] == true && status.at("/state/running").is_some() {
                 runs = true;
                 self.ready += 1;
             }

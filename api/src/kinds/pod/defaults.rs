@@ -9,9 +9,12 @@ use super::{
     requirements::HUGE_PAGES,
     resources::{self, is_pod_level},
 };
-use crate::kinds::{
-    common::{default, items_mut, map_of},
-    volume::sources,
+use crate::{
+    kinds::{
+        common::{default, items_mut, map_of},
+        volume::sources,
+    },
+    object::Pointer,
 };
 
 const CONTAINERS: [&str; 2] = ["/spec/initContainers", "/spec/containers"];
@@ -47,7 +50,7 @@ fn set_host_port(port: &mut Value) {
 
 /// A container that names limits alone asks for as much.
 fn set_requests(container: &mut Value) {
-    let limits = container.pointer("/resources/limits").and_then(Value::as_object).cloned();
+    let limits = container.at("/resources/limits").and_then(Value::as_object).cloned();
     if let Some(limits) = limits.filter(|limits| !limits.is_empty())
         && let Some(requests) = container.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
     {
@@ -75,7 +78,7 @@ fn set_pod_limits(spec: &mut Value) {
 /// A pod that names limits as a whole asks for what its containers ask for, and where they say nothing for as much as its
 /// limits. <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#pod-level-resource-specification>
 fn set_pod_requests(spec: &mut Value) {
-    let limits = spec.pointer("/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
+    let limits = spec.at("/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
     if limits.is_empty() {
         return;
     }
@@ -119,7 +122,7 @@ fn set_container_defaults(container: &mut Value) {
         default(port, "protocol", "TCP");
     }
     for variable in items_mut(container, "/env") {
-        if let Some(source) = variable.pointer_mut("/valueFrom/fieldRef").and_then(Value::as_object_mut) {
+        if let Some(source) = variable.at_mut("/valueFrom/fieldRef").and_then(Value::as_object_mut) {
             default(source, "apiVersion", "v1");
         }
     }
@@ -129,7 +132,7 @@ fn set_container_defaults(container: &mut Value) {
         }
     }
     for hook in ["/lifecycle/postStart", "/lifecycle/preStop"] {
-        if let Some(request) = container.pointer_mut(&format!("{hook}/httpGet")).and_then(Value::as_object_mut) {
+        if let Some(request) = container.at_mut(&format!("{hook}/httpGet")).and_then(Value::as_object_mut) {
             default(request, "path", "/");
             default(request, "scheme", "HTTP");
         }
@@ -188,7 +191,7 @@ fn set_volume_defaults(volume: &mut Value) {
         let latest = is_latest(image.get("reference").and_then(Value::as_str).unwrap_or_default());
         default(image, "pullPolicy", if latest { "Always" } else { "IfNotPresent" });
     }
-    if let Some(claim) = volume.pointer_mut("/ephemeral/volumeClaimTemplate/spec").and_then(Value::as_object_mut) {
+    if let Some(claim) = volume.at_mut("/ephemeral/volumeClaimTemplate/spec").and_then(Value::as_object_mut) {
         default(claim, "volumeMode", "Filesystem");
     }
     for source in items_mut(volume, "/projected/sources") {

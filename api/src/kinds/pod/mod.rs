@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use super::common::keep;
 use crate::{
     field::FieldError,
-    object::text,
+    object::{Pointer, text},
     strategy::{Column, Strategy},
 };
 
@@ -93,7 +93,7 @@ impl Strategy for PodStrategy {
         if finished || text(object, "/spec/nodeName").is_empty() {
             return Some(0);
         }
-        let default = object.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
+        let default = object.at("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
         let seconds = requested.unwrap_or(default);
         // A negative period means as soon as possible, in an orderly way.
         Some(if seconds < 0 { 1 } else { seconds })
@@ -115,9 +115,9 @@ impl Strategy for PodStrategy {
 
     fn field_value(&self, object: &Value, path: &str) -> String {
         if path == "spec.hostNetwork" {
-            return object.pointer("/spec/hostNetwork").and_then(Value::as_bool).unwrap_or(false).to_string();
+            return object.at("/spec/hostNetwork").and_then(Value::as_bool).unwrap_or(false).to_string();
         }
-        text(object, &format!("/{}", path.replace('.', "/"))).to_owned()
+        crate::object::field(object, path).as_str().unwrap_or_default().to_owned()
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {

@@ -13,6 +13,7 @@ use crate::{
         kind::Errors,
     },
     names,
+    object::Pointer,
     object::meta::time,
 };
 
@@ -218,7 +219,7 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
 
 /// Makes selectors of what a new pod says of its own labels: `matchLabelKeys` and `mismatchLabelKeys`.
 pub(super) fn select_by_own_labels(pod: &mut Value) {
-    let labels = pod.pointer("/metadata/labels").cloned().unwrap_or_default();
+    let labels = pod.at("/metadata/labels").cloned().unwrap_or_default();
     for kind in ["podAffinity", "podAntiAffinity"] {
         items_mut(pod, &format!("/spec/affinity/{kind}/{REQUIRED}")).for_each(|term| add_own_labels(term, &labels));
         for preference in items_mut(pod, &format!("/spec/affinity/{kind}/{PREFERRED}")) {

@@ -10,7 +10,7 @@ use crate::{
         check::At,
         common::{items, items_mut},
     },
-    object::{meta, text},
+    object::{Pointer, meta, text},
 };
 
 pub(super) const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
@@ -35,13 +35,13 @@ pub(super) fn set_from_annotations(pod: &mut Value) {
     if text(pod, "/spec/os/name") == "windows" {
         return;
     }
-    let of_pod = pod.pointer("/spec/securityContext/appArmorProfile").cloned();
+    let of_pod = pod.at("/spec/securityContext/appArmorProfile").cloned();
     for list in LISTS {
         let wanted: Vec<Option<Value>> = items(pod, &format!("/spec/{list}"))
             .map(|container| field_of(meta::annotation(pod, &format!("{APPARMOR}{}", text(container, "/name")))?))
             .collect();
         for (container, profile) in items_mut(pod, &format!("/spec/{list}")).zip(wanted) {
-            let is_unsaid = container.pointer("/securityContext/appArmorProfile").is_none_or(Value::is_null);
+            let is_unsaid = container.at("/securityContext/appArmorProfile").is_none_or(Value::is_null);
             if let Some(profile) = profile.filter(|profile| is_unsaid && Some(profile) != of_pod.as_ref()) {
                 container["securityContext"]["appArmorProfile"] = profile;
             }

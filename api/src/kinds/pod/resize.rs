@@ -12,7 +12,7 @@ use super::{
 use crate::{
     field::FieldError,
     kinds::{check::At, common::items, kind::Errors},
-    object::text,
+    object::{Pointer, text},
 };
 
 /// Errors that refuse a resize.
@@ -62,7 +62,7 @@ fn class(pod: &Value) -> &str {
 
 /// Whether the pod's node says what its containers have; of one that runs nothing yet it is assumed.
 fn is_supported(pod: &Value) -> bool {
-    let mut running = items(pod, "/status/containerStatuses").filter(|status| status.pointer("/state/running").is_some());
+    let mut running = items(pod, "/status/containerStatuses").filter(|status| status.at("/state/running").is_some());
     running.next().is_none_or(|status| status.get("resources").is_some())
 }
 
@@ -124,7 +124,7 @@ fn same_others(new: &Value, old: &Value) -> bool {
         amounts(named, field).into_iter().filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory")).collect()
     };
     ["requests", "limits"].iter().all(|field| others(new, field) == others(old, field))
-        && ["/resources/claims", "/resizePolicy"].iter().all(|other| new.pointer(other) == old.pointer(other))
+        && ["/resources/claims", "/resizePolicy"].iter().all(|other| new.at(other) == old.at(other))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::requirements::{self, HUGE_PAGES};
 use crate::{
     kinds::{check::At, common::items, kind::Errors},
+    object::Pointer,
     quantity::Quantity,
 };
 
@@ -18,7 +19,7 @@ pub type Amounts = BTreeMap<String, Quantity>;
 /// What is written down under `requests` or `limits` of a container.
 #[must_use]
 pub fn amounts(container: &Value, field: &str) -> Amounts {
-    listed(container.pointer(&format!("/resources/{field}")))
+    listed(container.at(&format!("/resources/{field}")))
 }
 
 fn listed(list: Option<&Value>) -> Amounts {

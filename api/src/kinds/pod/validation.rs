@@ -13,7 +13,7 @@ use crate::{
     field::FieldError,
     kinds::{check::At, kind::Errors, validate},
     names,
-    object::meta,
+    object::{Pointer, meta},
 };
 
 const RESTART_POLICIES: &[&str] = &["Always", "OnFailure", "Never"];
@@ -219,7 +219,7 @@ pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     // Kubernetes leaves `metadata` out of these paths.
     let all = At::new(template, path).get("metadata.annotations").shown_at(format!("{path}.annotations"));
     let spec = At::new(&template["spec"], format!("{path}.spec"));
-    validate::labels(template.pointer("/metadata/labels"), &format!("{path}.labels"), &mut errors);
+    validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
     for key in all.value.as_object().into_iter().flatten().map(|(key, _)| key) {
         names::qualified_name(&key.to_lowercase()).into_iter().for_each(|reason| all.quote(&json!(key), reason, &mut errors));
     }

@@ -15,7 +15,7 @@ use super::{
     pod::requirements,
     volume,
 };
-use crate::object::{meta, text};
+use crate::object::{Pointer, meta, text};
 
 /// DeviceClass.
 pub static DEVICE_CLASS: Kind = Kind {
@@ -65,7 +65,7 @@ pub static RESOURCE_CLAIM: Kind = Kind {
 /// ResourceClaimTemplate.
 pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
     defaults: |object| {
-        if let Some(spec) = object.pointer_mut("/spec/spec") {
+        if let Some(spec) = object.at_mut("/spec/spec") {
             claim::set_defaults(spec);
         }
     },

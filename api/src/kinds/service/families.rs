@@ -10,7 +10,7 @@ use super::cluster_ips::{check, family};
 use crate::{
     field::FieldError,
     kinds::{common::items, kind::Errors},
-    object::text,
+    object::{Pointer, text},
 };
 
 const POLICY: &str = "spec.ipFamilyPolicy";
@@ -141,7 +141,7 @@ pub fn complete(service: &mut Value, old: Option<&Value>, configured: &[&str]) -
 }
 
 fn has_no_selector(service: &Value) -> bool {
-    service.pointer("/spec/selector").and_then(Value::as_object).is_none_or(Map::is_empty)
+    service.at("/spec/selector").and_then(Value::as_object).is_none_or(Map::is_empty)
 }
 
 /// What the policy says of the lists that were sent, and what the addresses say of the families.

@@ -24,7 +24,7 @@ use crate::{
     cidr,
     field::FieldError,
     names,
-    object::{meta, text},
+    object::{Pointer, meta, text},
     strategy::{Column, Strategy},
 };
 
@@ -60,7 +60,7 @@ impl Strategy for ServiceStrategy {
         match spec["sessionAffinity"].as_str() {
             Some("None") => drop(spec.remove("sessionAffinityConfig")),
             Some("ClientIP") => {
-                let given = spec.get("sessionAffinityConfig").and_then(|config| config.pointer("/clientIP/timeoutSeconds"));
+                let given = spec.get("sessionAffinityConfig").and_then(|config| config.at("/clientIP/timeoutSeconds"));
                 if given.is_none() {
                     let config = json!({ "clientIP": { "timeoutSeconds": AFFINITY_SECONDS } });
                     spec.insert("sessionAffinityConfig".into(), config);
@@ -161,7 +161,7 @@ impl Strategy for ServiceStrategy {
             json!(external(object)),
             json!(joined(items(object, "/spec/ports").map(port))),
             age(object, now),
-            json!(map_text(object.pointer("/spec/selector"))),
+            json!(map_text(object.at("/spec/selector"))),
         ]
     }
 }
@@ -175,7 +175,7 @@ fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     }
     validate::one_of(service, "/spec/type", TYPES, errors);
     validate::one_of(service, "/spec/sessionAffinity", &["ClientIP", "None"], errors);
-    validate::labels(service.pointer("/spec/selector"), "spec.selector", errors);
+    validate::labels(service.at("/spec/selector"), "spec.selector", errors);
     let spec = At::root(service).get("spec");
     let headless = is_headless(service);
     match spec.get("type").text() {

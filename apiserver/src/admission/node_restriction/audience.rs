@@ -2,7 +2,7 @@
 //! verb `request-serviceaccounts-token-audience`.
 
 use kontiki_api::{
-    object::{meta, text},
+    object::{Pointer, meta, text},
     resources::{CSI_DRIVERS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKey},
     status::Status,
 };
@@ -57,7 +57,7 @@ pub async fn check(server: &ApiServer, request: &Request<'_>, token: &Value, pod
 }
 
 fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Whether a volume of the pod is for somebody: it shows such a token, or its storage driver wants them.

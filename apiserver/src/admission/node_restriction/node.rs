@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use kontiki_api::object::Pointer;
 use serde_json::Value;
 
 use super::{Refusal, forbid};
@@ -29,14 +30,14 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
         return forbid(format!("node {node:?} is not allowed to modify node {:?}", request.name));
     }
     let changed = |pointer: &str| {
-        let read = |value: &Value| value.pointer(pointer).filter(|value| !value.is_null()).cloned();
+        let read = |value: &Value| value.at(pointer).filter(|value| !value.is_null()).cloned();
         let empty = |value: &Option<Value>| value.as_ref().is_none_or(|value| value.as_array().is_some_and(Vec::is_empty));
         let (new, old) = (read(object), read(old));
         new != old && !(empty(&new) && empty(&old))
     };
     let labels = forbidden_labels(object, old);
     let list = || labels.iter().copied().collect::<Vec<_>>().join(", ");
-    let is_configured = object.pointer("/spec/configSource").is_some_and(|source| !source.is_null());
+    let is_configured = object.at("/spec/configSource").is_some_and(|source| !source.is_null());
     match request.operation {
         Operation::Create if is_configured => {
             forbid(format!("node {node:?} is not allowed to create pods with a non-nil configSource"))
@@ -58,7 +59,7 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
 
 /// Labels that differ and that a node may not set or take away.
 fn forbidden_labels<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
-    let labels = |object: &'a Value| object.pointer("/metadata/labels").and_then(Value::as_object);
+    let labels = |object: &'a Value| object.at("/metadata/labels").and_then(Value::as_object);
     let (new, old) = (labels(new), labels(old));
     let names = new.into_iter().chain(old).flat_map(serde_json::Map::keys);
     let value = |labels: Option<&'a serde_json::Map<String, Value>>, name: &str| labels.and_then(|labels| labels.get(name));

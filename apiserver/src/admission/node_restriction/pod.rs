@@ -1,6 +1,6 @@
 //! What a node may do with pods: report on its own, delete and evict its own, and show its static ones as mirrors.
 
-use kontiki_api::object::{meta, text};
+use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;
 
 use super::{Facts, Refusal, forbid};
@@ -40,7 +40,7 @@ impl Facts<'_> {
         if labels(object) != labels(old) {
             return forbid(format!("node {:?} cannot update labels through pod status", self.node));
         }
-        let list = |pod: &Value, pointer: &str| pod.pointer(pointer).filter(|value| !value.is_null()).cloned();
+        let list = |pod: &Value, pointer: &str| pod.at(pointer).filter(|value| !value.is_null()).cloned();
         if list(object, "/status/resourceClaimStatuses") != list(old, "/status/resourceClaimStatuses") {
             return forbid(format!("node {:?} cannot update resource claim statues", self.node));
         }

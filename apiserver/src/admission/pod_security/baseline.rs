@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_api::object::text;
+use kontiki_api::object::{Pointer, text};
 use serde_json::Value;
 
 use super::pod::{Finding, Pod, counted, finding, plural, quoted, sorted};
@@ -41,7 +41,7 @@ const SYSCTLS: [(&str, u32); 12] = [
 const SELINUX_TYPES: [&str; 4] = ["", "container_t", "container_init_t", "container_kvm_t"];
 
 fn texts<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    value.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
 pub fn app_armor(pod: &Pod<'_>) -> Option<Finding> {
@@ -200,7 +200,7 @@ pub fn seccomp(pod: &Pod<'_>) -> Option<Finding> {
 
 pub fn sysctls(pod: &Pod<'_>, has: impl Fn(u32) -> bool) -> Option<Finding> {
     let allowed = |name: &str| SYSCTLS.iter().any(|(known, minor)| *known == name && has(*minor));
-    let set = pod.spec.pointer("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
+    let set = pod.spec.at("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
     let bad: Vec<&str> = set.map(|sysctl| text(sysctl, "/name")).filter(|name| !allowed(name)).collect();
     if bad.is_empty() { None } else { finding("forbidden sysctls", bad.join(", ")) }
 }

@@ -13,7 +13,7 @@ mod restricted;
 
 use async_trait::async_trait;
 use kontiki_api::{
-    object::{meta, text},
+    object::{Pointer, meta, text},
     resources::{NAMESPACES, PODS},
     status::Status,
 };
@@ -83,7 +83,7 @@ impl Plugin for PodSecurity {
         if is_pod && request.operation == Operation::Update && !pod::differs(object, old) {
             return Ok(());
         }
-        let holder = if is_pod { Some(object) } else { template_of(request).and_then(|pointer| object.pointer(pointer)) };
+        let holder = if is_pod { Some(object) } else { template_of(request).and_then(|pointer| object.at(pointer)) };
         let Some(holder) = holder else { return Ok(()) };
         if self.is_exempt_class(holder) {
             exempt(request, "runtimeClass");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use kontiki_api::{
-    object::meta,
+    object::{Pointer, meta},
     quota::{self, Change, Evaluator, ExtendedResources, List},
     registry,
     resources::{RESOURCE_QUOTAS, ResourceKey},
@@ -205,7 +205,7 @@ async fn write(
 
 fn use_more(quota: &mut Value, added: &List) {
     if !added.0.is_empty() {
-        let mut used = List::parse(quota.pointer("/status/used"));
+        let mut used = List::parse(quota.at("/status/used"));
         used.add_all(added);
         quota["status"]["used"] = used.to_value();
     }
@@ -218,7 +218,7 @@ async fn give_back(storage: &Storage, namespace: &str, name: &str, excess: &List
         return;
     }
     let less = |mut quota: Value| {
-        let mut used = List::parse(quota.pointer("/status/used"));
+        let mut used = List::parse(quota.at("/status/used"));
         used.take_away(excess);
         quota["status"]["used"] = used.to_value();
         Ok(Outcome::Store(quota, Guard::default()))

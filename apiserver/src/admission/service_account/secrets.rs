@@ -1,12 +1,12 @@
 //! Which secrets a pod may use, where its account's annotation limits it to those that the account lists.
 
-use kontiki_api::object::{meta, text};
+use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;
 
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
 
 fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    value.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Where a pod refers to a secret, and to which.

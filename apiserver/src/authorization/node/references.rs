@@ -1,5 +1,6 @@
 //! What a pod and a volume refer to, read off their JSON.
 
+use kontiki_api::object::Pointer;
 use serde_json::Value;
 
 use super::graph::{Kind, Vertex};
@@ -11,7 +12,7 @@ pub(super) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 }
 
 fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+    object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Objects of a pod's namespace that it names. A mirror pod, which a node makes itself, leads nowhere.
@@ -76,7 +77,7 @@ fn volume_secrets(source: &Value) -> impl Iterator<Item = (&str, &str)> {
 /// The claim that a volume is bound to, and the secrets that mounting it needs; `None` while it is not bound.
 #[expect(clippy::type_complexity, reason = "two names, each of namespace and name")]
 pub(super) fn of_volume(volume: &Value) -> Option<((String, String), Vec<(String, String)>)> {
-    let claim = volume.pointer("/spec/claimRef").filter(|claim| claim.is_object())?;
+    let claim = volume.at("/spec/claimRef").filter(|claim| claim.is_object())?;
     let claim = (text(claim, "/namespace").to_owned(), text(claim, "/name").to_owned());
     let secrets = volume_secrets(&volume["spec"]).map(|(namespace, name)| {
         let namespace = if namespace.is_empty() { claim.0.as_str() } else { namespace };

@@ -1,6 +1,11 @@
 //! What a deletion asks for: in the body, or in the query where there is no body.
 
-use kontiki_api::{decode, field::FieldError, object::text, status::Status};
+use kontiki_api::{
+    decode,
+    field::FieldError,
+    object::{Pointer, text},
+    status::Status,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -74,8 +79,7 @@ impl Options {
         };
         let dry_run: Vec<&str> = sent["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         errors.extend(options::check_dry_run(&dry_run).err());
-        let precondition =
-            |field: &str| sent.pointer(&format!("/preconditions/{field}")).and_then(Value::as_str).map(str::to_owned);
+        let precondition = |field: &str| sent.at(&format!("/preconditions/{field}")).and_then(Value::as_str).map(str::to_owned);
         if !errors.is_empty() {
             return Err(errors);
         }

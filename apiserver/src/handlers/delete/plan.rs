@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
     custom::definition::CLEANUP_FINALIZER,
-    object::{meta, set_condition},
+    object::{Pointer, meta, set_condition},
     registry::Resource,
     resources::{CUSTOM_RESOURCE_DEFINITIONS, EVENTS, EVENTS_V1, JOBS, NAMESPACES},
     status::Status,
@@ -53,7 +53,7 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     };
     let waits = |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
     // Of a namespace alone these are finalizers; elsewhere it is a field like any other.
-    let is_emptied = resource.key != NAMESPACES || !waits(object.pointer("/spec/finalizers"));
+    let is_emptied = resource.key != NAMESPACES || !waits(object.at("/spec/finalizers"));
     let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
     let begins = !meta::is_deleting(&object);
     // What may take its time is shown with its end also where that is now.

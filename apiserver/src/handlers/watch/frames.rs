@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cache::{CachedObject, Event},
-    handlers::encode,
+    handlers::encode::{self, Source},
     negotiate::{Accepted, Encoding, Form},
 };
 
@@ -35,38 +35,18 @@ pub(super) struct Frames {
 
 impl Frames {
     pub(super) fn new(resource: &'static Resource, accepted: Accepted, include: IncludeObject) -> Self {
-        Self { resource, accepted, include, columns_sent: false }
+        // An event is one line.
+        Self { resource, accepted: Accepted { pretty: false, ..accepted }, include, columns_sent: false }
     }
 
     /// An object that is there, came or changed.
-    pub(super) fn state(&mut self, event_type: &'static str, object: &CachedObject) -> Bytes {
-        if self.is_plain() {
-            return line(event_type, &object.encoded.bytes());
-        }
-        if self.accepted.form == Form::Object
-            && self.accepted.encoding == Encoding::Protobuf
-            && self.resource.conversion.is_none()
-            && let Some(message) = object.protobuf(self.resource)
-        {
-            let key = &self.resource.key;
-            return protobuf::watch_frame(event_type, &protobuf::envelope(&key.api_version(), key.kind, &message));
-        }
-        self.value(event_type, object.encoded.value())
+    pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) -> Bytes {
+        self.object(event_type, Source::Cached(object))
     }
 
     /// An object that went, as it was last, with the version of its going.
     pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) -> Bytes {
-        if self.is_plain() {
-            return line("DELETED", &event.deleted_bytes(object));
-        }
-        let value = serde_json::from_slice(&event.deleted_bytes(object)).unwrap_or_default();
-        self.value("DELETED", value)
-    }
-
-    /// An object that nobody else gets in this form.
-    pub(super) fn own(&mut self, event: &Event, event_type: &'static str, object: &CachedObject) -> Bytes {
-        let bytes = if event_type == "DELETED" { event.deleted_bytes(object) } else { object.encoded.bytes() };
-        self.value(event_type, serde_json::from_slice(&bytes).unwrap_or_default())
+        self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)))
     }
 
     /// Progress: everything up to a revision was sent. `initial_end` marks the end of the state.
@@ -84,10 +64,12 @@ impl Frames {
         self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default())
     }
 
-    /// Whether objects are sent as their own bytes.
-    fn is_plain(&self) -> bool {
-        let own_bytes = self.accepted.encoding != Encoding::Protobuf && self.resource.conversion.is_none();
-        self.accepted.form == Form::Object && own_bytes
+    fn object(&mut self, event_type: &str, object: Source<'_>) -> Bytes {
+        match object.without_decoding(self.resource, &self.accepted) {
+            Some(bytes) if self.accepted.encoding == Encoding::Protobuf => protobuf::watch_frame(event_type, &bytes),
+            Some(bytes) => line(event_type, &bytes),
+            None => self.value(event_type, object.encoded().value()),
+        }
     }
 
     fn value(&mut self, event_type: &str, value: Value) -> Bytes {

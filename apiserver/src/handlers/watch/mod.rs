@@ -365,47 +365,23 @@ impl Watch {
             return Ok(());
         }
         self.reached = event.revision;
-        let selected = |object: &Arc<CachedObject>| {
+        let converted = if self.looks_inside() { Some(Box::pin(self.served_change(&event.change)).await?) } else { None };
+        let (now, before) = converted.as_ref().unwrap_or(&event.change).states();
+        let selected = |object: &&Arc<CachedObject>| {
             object.key.starts_with(&self.prefix) && object.selected(self.resource, &self.labels, &self.fields)
         };
-        if self.resource.strategy.custom().is_some() {
-            return self.send_custom(event).await;
-        }
-        let frame = match &event.change {
-            Change::Put(object, before) => match (selected(object), before.as_ref().is_some_and(selected)) {
-                (true, false) => self.frames.state("ADDED", object),
-                (true, true) => self.frames.state("MODIFIED", object),
-                // It is no longer selected: to this client it is gone, and looks as it did.
-                (false, true) => {
-                    let Some(before) = before else { return Ok(()) };
-                    self.frames.deletion(event, before)
-                }
-                (false, false) => return Ok(()),
-            },
-            Change::Delete(before) if selected(before) => self.frames.deletion(event, before),
-            Change::Delete(_) => return Ok(()),
+        let (event_type, object) = match (now.filter(selected), before.filter(selected)) {
+            (Some(object), None) => ("ADDED", object),
+            (Some(object), Some(_)) => ("MODIFIED", object),
+            // One that is no longer selected is gone to this client too, and looks as it did.
+            (None, Some(before)) => ("DELETED", before),
+            (None, None) => return Ok(()),
         };
-        self.send(frame).await
-    }
-
-    /// An event of a custom resource, whose objects are served in several versions: the frame is this watcher's own.
-    async fn send_custom(&mut self, event: &Event) -> Result<(), Ended> {
-        let change = if self.looks_inside() { self.served_change(&event.change).await? } else { event.change.clone() };
-        let selected = |object: &Arc<CachedObject>| {
-            object.key.starts_with(&self.prefix) && object.selected(self.resource, &self.labels, &self.fields)
-        };
-        let (event_type, object) = match &change {
-            Change::Put(object, before) => match (selected(object), before.as_ref().filter(|before| selected(before))) {
-                (true, None) => ("ADDED", object),
-                (true, Some(_)) => ("MODIFIED", object),
-                (false, Some(before)) => ("DELETED", before),
-                (false, None) => return Ok(()),
-            },
-            Change::Delete(before) if selected(before) => ("DELETED", before),
-            Change::Delete(_) => return Ok(()),
-        };
-        let object = self.served(object).await?;
-        let frame = self.frames.own(event, event_type, &object);
+        let is_served = converted.is_some() || self.resource.strategy.custom().is_none();
+        let served = if is_served { None } else { Some(self.served(object).await?) };
+        let object = served.as_ref().unwrap_or(object);
+        let frame =
+            if event_type == "DELETED" { self.frames.deletion(event, object) } else { self.frames.state(event_type, object) };
         self.send(frame).await
     }
 

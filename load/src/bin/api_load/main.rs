@@ -74,9 +74,9 @@ async fn prepare(run: &Run, admin: &Client) -> Result<()> {
     match made {
         Err(error) if !error.is_already_exists() => Err(error.into()),
         Ok(_) if run.subject == Subject::Custom => {
- tokio::time::sleep(ESTABLISHING).await;
- Ok(())
-}
+            tokio::time::sleep(ESTABLISHING).await;
+            Ok(())
+        }
         _ => Ok(()),
     }
 }

@@ -83,7 +83,9 @@ impl Subject {
             Self::Pod => (
                 "/status",
                 "application/strategic-merge-patch+json",
-                format!(r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/Seen","status":"True","message":"{word}"}}]}}}}"#),
+                format!(
+                    r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/Seen","status":"True","message":"{word}"}}]}}}}"#
+                ),
             ),
             Self::Custom => ("/status", MERGE, format!(r#"{{"status":{{"message":"{word}"}}}}"#)),
         }
@@ -134,7 +136,8 @@ fn pod(sent: &str) -> Value {
 }
 
 fn widget(sent: &str) -> Value {
-    let route = |n: u16| json!({"name": format!("route-{n}"), "host": format!("{}.shop.invalid", "x".repeat(40)), "port": 8000 + n});
+    let route =
+        |n: u16| json!({"name": format!("route-{n}"), "host": format!("{}.shop.invalid", "x".repeat(40)), "port": 8000 + n});
     json!({"sent": sent, "routes": (0..10).map(route).collect::<Vec<_>>()})
 }
 
@@ -145,7 +148,8 @@ pub fn definition() -> Value {
     let route = json!({"type": "object", "required": ["name"], "properties": {
         "name": text, "host": {"type": "string", "maxLength": 253}, "port": {"type": "integer", "minimum": 1, "maximum": 65535},
     }});
-    let routes = json!({"type": "array", "items": route, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]});
+    let routes =
+        json!({"type": "array", "items": route, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]});
     let schema = json!({"type": "object", "properties": {
         "spec": {"type": "object", "properties": {"sent": text, "replicas": {"type": "integer", "default": 1}, "routes": routes}},
         "status": {"type": "object", "properties": {"message": text}},

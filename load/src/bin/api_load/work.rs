@@ -55,7 +55,8 @@ impl Run {
             match *work {
                 "create" => {
                     let template = self.subject.template("created")?;
-                    let create = move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
+                    let create =
+                        move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
                     self.measure(work, create).await?;
                 }
                 "get" => self.measure(work, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,

@@ -1,0 +1,131 @@
+//! Objects of which only some parts are decoded.
+//!
+//! In: an object's JSON, and which of its fields and of theirs are wanted. Out: the object with these alone. The rest is seen to be
+//! JSON and no more, which takes a fifth of the time: of a pod, half is who owns its fields, and selectors want nine short texts.
+
+use std::{borrow::Cow, fmt};
+
+use serde::{
+    Deserialize,
+    de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor},
+};
+use serde_json::{Map, Value};
+
+use super::ObjectError;
+
+/// Which parts of an object are wanted. A path is a field, or a field of a field: `type`, `spec.nodeName`.
+#[derive(Clone, Copy, Debug)]
+pub enum Parts<'a> {
+    /// Those at the paths of some lists.
+    Only(&'a [&'a [&'a str]]),
+    /// All but the one at a path.
+    AllBut(&'a str),
+}
+
+/// What is wanted of a field.
+enum Wanted {
+    Whole,
+    Partly,
+    Nothing,
+}
+
+impl Parts<'_> {
+    /// Decodes them.
+    ///
+    /// # Errors
+    /// It is no JSON object, or a field of which fields are wanted has none.
+    pub fn decode(self, object: &[u8]) -> Result<Value, ObjectError> {
+        let malformed = |error: &dyn fmt::Display| ObjectError::Malformed(error.to_string());
+        let mut parser = serde_json::Deserializer::from_str(str::from_utf8(object).map_err(|error| malformed(&error))?);
+        let decoded = Fields { parts: self, within: None }.deserialize(&mut parser);
+        decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
+    }
+
+    fn wanted(self, within: Option<&str>, name: &str) -> Wanted {
+        let named = |path: &str| {
+            let path = within.map_or(Some(path), |outer| path.strip_prefix(outer)?.strip_prefix('.'))?;
+            match path.strip_prefix(name)? {
+                "" => Some(Wanted::Whole),
+                rest => rest.starts_with('.').then_some(Wanted::Partly),
+            }
+        };
+        match self {
+            Self::Only(lists) => lists.iter().copied().flatten().find_map(|path| named(path)).unwrap_or(Wanted::Nothing),
+            Self::AllBut(path) => match named(path) {
+                Some(Wanted::Whole) => Wanted::Nothing,
+                below => below.unwrap_or(Wanted::Whole),
+            },
+        }
+    }
+}
+
+/// The name of a field, which is copied only where it has escapes.
+#[derive(Deserialize)]
+pub(crate) struct Name<'a>(#[serde(borrow)] pub Cow<'a, str>);
+
+/// The fields of an object, or of one of its fields.
+struct Fields<'a> {
+    parts: Parts<'a>,
+    within: Option<&'a str>,
+}
+
+impl<'de> DeserializeSeed<'de> for Fields<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Fields<'_> {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
+        let mut kept = Map::new();
+        while let Some(Name(name)) = fields.next_key()? {
+            let value = match self.parts.wanted(self.within, &name) {
+                Wanted::Whole => fields.next_value()?,
+                Wanted::Partly => fields.next_value_seed(Fields { parts: self.parts, within: Some(&name) })?,
+                Wanted::Nothing => {
+                    fields.next_value::<IgnoredAny>()?;
+                    continue;
+                }
+            };
+            kept.insert(name.into_owned(), value);
+        }
+        Ok(Value::Object(kept))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    const OBJECT: &[u8] = br#"{"a":{"b":{"c":1},"bc":2,"d":[3]},"ab":4,"b":5,"\u0065":6,"f":null}"#;
+
+    #[test]
+    fn what_is_named_is_decoded_and_nothing_else() {
+        let only = Parts::Only(&[&["a.b", "e"], &["a.d", "f.g", "h.i"]]).decode(OBJECT).unwrap();
+        assert_eq!(only, json!({"a": {"b": {"c": 1}, "d": [3]}, "e": 6, "f": null}));
+        let rest = Parts::AllBut("a.b").decode(OBJECT).unwrap();
+        assert_eq!(rest, json!({"a": {"bc": 2, "d": [3]}, "ab": 4, "b": 5, "e": 6, "f": null}));
+    }
+
+    #[test]
+    fn what_is_passed_over_has_to_be_json_too() {
+        for broken in [&br#"{"x":[1,}"#[..], b"{} {}", b"[]", b"{\"x\":\"\xff\"}", br#"{"a":1}"#] {
+            assert!(Parts::Only(&[&["a.b"]]).decode(broken).is_err(), "{}", broken.escape_ascii());
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Fields of messages as they lie on the wire: read, and written.
+//! <https://protobuf.dev/programming-guides/encoding/>
+
+use super::ProtobufError;
+
+const VARINT: u8 = 0;
+const FIXED64: u8 = 1;
+const LENGTH: u8 = 2;
+
+/// One part of a message.
+pub(super) enum Wire<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+/// The parts of a message, with their field numbers.
+pub(super) struct Parts<'a>(pub &'a [u8]);
+
+impl<'a> Parts<'a> {
+    fn varint(&mut self) -> Result<u64, ProtobufError> {
+        let mut value = 0_u64;
+        for shift in (0..64).step_by(7) {
+            let (first, rest) = self.0.split_first().ok_or(ProtobufError::Truncated)?;
+            self.0 = rest;
+            value |= u64::from(first & 0x7f) << shift;
+            if first & 0x80 == 0 {
+                return Ok(value);
+            }
+        }
+        Err(ProtobufError::Truncated)
+    }
+
+    fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(ProtobufError::Truncated)?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    pub(super) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, ProtobufError> {
+        if self.0.is_empty() {
+            return Ok(None);
+        }
+        let tag = self.varint()?;
+        let number = u32::try_from(tag >> 3).map_err(|_| ProtobufError::Truncated)?;
+        let wire = match tag & 7 {
+            0 => Wire::Number(self.varint()?),
+            1 => Wire::Number(u64::from_le_bytes(self.take(8)?.try_into().map_err(|_| ProtobufError::Truncated)?)),
+            2 => {
+                let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
+                Wire::Bytes(self.take(length)?)
+            }
+            5 => Wire::Number(u64::from(u32::from_le_bytes(self.take(4)?.try_into().map_err(|_| ProtobufError::Truncated)?))),
+            _ => return Err(ProtobufError::Illegal("a field".to_owned())),
+        };
+        Ok(Some((number, wire)))
+    }
+
+    /// The last bytes of a field; empty where it is absent.
+    pub(super) fn bytes_of(message: &'a [u8], wanted: u32) -> Result<&'a [u8], ProtobufError> {
+        let mut parts = Parts(message);
+        let mut found: &[u8] = &[];
+        while let Some((number, wire)) = parts.next()? {
+            if let (true, Wire::Bytes(bytes)) = (number == wanted, wire) {
+                found = bytes;
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        bytes.push((value & 0x7f) as u8 | 0x80);
+        value >>= 7;
+    }
+    bytes.push(value as u8);
+}
+
+fn put_tag(bytes: &mut Vec<u8>, number: u32, wire: u8) {
+    put_varint(bytes, u64::from(number) << 3 | u64::from(wire));
+}
+
+/// Negative numbers of 32 bits are written with 64 too.
+pub(super) fn put_number(bytes: &mut Vec<u8>, number: u32, value: i64) {
+    put_tag(bytes, number, VARINT);
+    put_varint(bytes, value.cast_unsigned());
+}
+
+pub(super) fn put_double(bytes: &mut Vec<u8>, number: u32, value: f64) {
+    put_tag(bytes, number, FIXED64);
+    bytes.extend_from_slice(&value.to_le_bytes());
+}
+
+/// What stands before so many bytes.
+pub(super) fn put_head(bytes: &mut Vec<u8>, number: u32, length: usize) {
+    put_tag(bytes, number, LENGTH);
+    put_varint(bytes, length as u64);
+}
+
+pub(super) fn put_bytes(bytes: &mut Vec<u8>, number: u32, content: &[u8]) {
+    put_head(bytes, number, content.len());
+    bytes.extend_from_slice(content);
+}
+
+/// Writes a message within another. Its length is known only after it was written; most are short, and theirs takes one byte.
+pub(super) fn put_message<R>(bytes: &mut Vec<u8>, number: u32, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+    put_head(bytes, number, 0);
+    let start = bytes.len();
+    let written = write(bytes);
+    let (end, length) = (bytes.len(), bytes.len() - start);
+    if length < 0x80 {
+        bytes[start - 1] = length as u8;
+    } else {
+        bytes[start - 1] = length as u8 | 0x80;
+        put_varint(bytes, length as u64 >> 7);
+        let more = bytes.len() - end;
+        bytes[start..].rotate_right(more);
+    }
+    written
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_within_another_says_how_long_it_is() {
+        for length in [0, 1, 127, 128, 129, 16_383, 16_384, 3 << 20] {
+            let content: Vec<u8> = (0..length).map(|place| place as u8).collect();
+            let (mut bytes, mut expected) = (vec![7], vec![7]);
+            put_message(&mut bytes, 20, |bytes| bytes.extend_from_slice(&content));
+            put_bytes(&mut expected, 20, &content);
+            assert!(bytes == expected, "{length} bytes");
+        }
+    }
+}
