@@ -6,15 +6,48 @@
 #![allow(unsafe_code)]
 
 use std::{
+    alloc::{GlobalAlloc, Layout},
     cell::Cell,
     ffi::{c_int, c_long},
     time::{Duration, Instant},
 };
 
-use libmimalloc_sys::{mi_collect, mi_option_set};
+use libmimalloc_sys::{
+    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_realloc, mi_realloc_aligned, mi_zalloc_aligned,
+};
 
 #[global_allocator]
-static HEAP: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static HEAP: Heap = Heap;
+
+/// Every block of mimalloc's begins at a multiple of this. Asking for an alignment takes a longer way, and hardly anything needs more.
+const ALIGNED_ANYWAY: usize = size_of::<usize>();
+
+struct Heap;
+
+// SAFETY: mimalloc returns null or a block of the size and alignment that were asked for, and takes any of its blocks back on any thread.
+unsafe impl GlobalAlloc for Heap {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        let (size, align) = (layout.size(), layout.align());
+        // SAFETY: a layout's alignment is a power of two.
+        unsafe { if align <= ALIGNED_ANYWAY { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as above.
+        unsafe { mi_zalloc_aligned(layout.size(), layout.align()) }.cast()
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        let (block, align) = (block.cast(), layout.align());
+        // SAFETY: as above, and the caller promises that the block is this heap's.
+        unsafe { if align <= ALIGNED_ANYWAY { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
+        // SAFETY: the caller promises that the block is this heap's.
+        unsafe { mi_free(block.cast()) }
+    }
+}
 
 /// Whether a thread's segment is taken from the kernel as a whole: `mi_option_eager_commit`.
 const EAGER_COMMIT: c_int = 3;
@@ -65,6 +98,20 @@ mod tests {
     fn resident_bytes() -> usize {
         let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
         pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+    }
+
+    #[test]
+    fn blocks_are_aligned_as_they_were_asked_for() {
+        #[derive(Clone)]
+        #[repr(align(256))]
+        struct Wide(u8);
+        let (mut words, mut wide) = (Vec::new(), Vec::new());
+        for number in 0..=u8::MAX {
+            words.push(u64::from(number));
+            wide.push(Wide(number));
+            assert!(words.as_ptr().is_aligned() && wide.as_ptr().is_aligned() && wide.clone().as_ptr().is_aligned());
+        }
+        assert!(words.iter().zip(wide).all(|(word, wide)| *word == u64::from(wide.0)));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{kind::Errors, validate};
 use crate::{
     field::{ErrorType, FieldError},
-    internal, names,
+    internal, names, object,
     selector::LabelSelector,
 };
 
@@ -37,15 +37,11 @@ impl<'a> At<'a> {
     /// A field; steps may be joined by dots.
     #[must_use]
     pub fn get(&self, field: &str) -> Self {
-        let mut value = self.value;
-        for step in field.split('.') {
-            value = value.get(step).unwrap_or(&Value::Null);
-        }
-        Self { value, path: self.join(field) }
+        Self { value: object::field(self.value, field), path: self.join(field) }
     }
 
     fn join(&self, field: &str) -> String {
-        if self.path.is_empty() { field.to_owned() } else { format!("{}.{field}", self.path) }
+        if self.path.is_empty() { field.to_owned() } else { [&self.path, ".", field].concat() }
     }
 
     /// Items of the list in a field.
@@ -55,7 +51,7 @@ impl<'a> At<'a> {
 
     /// Items, this value being a list.
     pub fn each(&self) -> impl Iterator<Item = Self> + use<'a> {
-        let path = self.path.clone();
+        let path = if self.is_absent() { String::new() } else { self.path.clone() };
         let list = self.value.as_array().into_iter().flatten();
         list.enumerate().map(move |(index, value)| Self { value, path: format!("{path}[{index}]") })
     }

@@ -37,7 +37,9 @@ pub fn age(object: &Value, now: Timestamp) -> Value {
 
 /// Sets a field that is absent.
 pub fn default(object: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
-    object.entry(field).or_insert_with(|| value.into());
+    if !object.contains_key(field) {
+        object.insert(field.to_owned(), value.into());
+    }
 }
 
 /// Sets a text that is absent or empty: some are written even where they say nothing.

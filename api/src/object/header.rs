@@ -86,6 +86,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn selectors_find_in_the_parts_of_an_object_what_they_find_in_the_whole() {
+        let spec = serde_json::json!({"nodeName": "n", "restartPolicy": "Never", "schedulerName": "s", "serviceAccountName": "a",
+            "hostNetwork": true, "unschedulable": true, "clusterIP": "10.0.0.1", "type": "NodePort", "signerName": "x", "driver": "d"});
+        let status =
+            serde_json::json!({"phase": "Up", "podIP": "10.1.0.1", "nominatedNodeName": "m", "replicas": 2, "succeeded": 3});
+        let involved = serde_json::json!({"kind": "K", "namespace": "b", "name": "c", "uid": "u", "apiVersion": "v",
+            "resourceVersion": "1", "fieldPath": "f"});
+        let object = serde_json::json!({"spec": spec, "status": status, "involvedObject": involved, "type": "t", "reason": "r",
+            "reportingComponent": "p", "source": {"component": "k"}});
+        for strategy in crate::registry::all().iter().map(|resource| resource.stored().strategy) {
+            let (_, parts) = Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
+            for path in strategy.selectable_fields() {
+                let whole = strategy.field_value(&object, path);
+                // No pod has a text there: Kubernetes takes the selector and finds nothing.
+                assert!(!whole.is_empty() || *path == "status.podIPs", "the object lacks {path}");
+                assert_eq!(strategy.field_value(&parts, path), whole, "{path}");
+            }
+        }
+    }
+
+    #[test]
     fn reads_metadata_and_skips_the_rest() {
         let (header, parts) = Header::decode(
             br#"{"kind":"Pod","spec":{"x":[1,{"y":null}]},"metadata":{"name":"a","namespace":"b","labels":{"z":"1","a":"2"},

@@ -17,6 +17,7 @@ use crate::{
     auth::UserInfo,
     handlers::write::is_dry_run,
     metrics::admission::{Phase, Times},
+    request::RequestInfo,
     service::{ApiServer, Call},
     storage::Condition,
     warnings::Warnings,
@@ -69,12 +70,14 @@ pub struct Request<'a> {
     pub dry_run: bool,
     /// The client sent a patch.
     pub is_patch: bool,
-    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request; null where there are none.
-    pub options: Value,
+    /// `DeleteOptions` of a deletion; null for all else.
+    pub delete_options: Value,
     /// It is deleted with others: whom the request is shown to hears its name from the object alone.
     pub is_one_of_many: bool,
     /// When the request's time is up.
     pub until: Option<tokio::time::Instant>,
+    /// Its address, where a client has asked.
+    info: Option<&'a RequestInfo>,
     /// Its entry in the audit log.
     entry: Option<&'a Entry>,
     warnings: Option<&'a Warnings>,
@@ -86,7 +89,7 @@ impl<'a> Request<'a> {
     /// A request for an object itself that is stored if it is admitted.
     #[must_use]
     pub fn new(user: &'a UserInfo, resource: &'static Resource, operation: Operation, namespace: &'a str, name: &'a str) -> Self {
-        let (subresource, dry_run, is_patch, options) = ("", false, false, Value::Null);
+        let (subresource, dry_run, is_patch, delete_options) = ("", false, false, Value::Null);
         let (entry, warnings, conditions, rounds) = (None, None, Mutex::default(), Mutex::default());
         Self {
             user,
@@ -98,9 +101,10 @@ impl<'a> Request<'a> {
             generate_name: "",
             dry_run,
             is_patch,
-            options,
+            delete_options,
             is_one_of_many: false,
             until: None,
+            info: None,
             entry,
             warnings,
             conditions,
@@ -118,11 +122,18 @@ impl<'a> Request<'a> {
         request.entry = call.entry.as_deref();
         request.warnings = Some(&call.warnings);
         request.until = call.until;
+        request.info = Some(info);
+        Ok(request)
+    }
+
+    /// `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request; null where there are none.
+    #[must_use]
+    pub fn options(&self) -> Value {
         // A patch is an update here, or a creation.
-        let kind = match operation {
-            Operation::Create => "CreateOptions",
-            Operation::Update => "UpdateOptions",
-            Operation::Delete | Operation::Connect => return Ok(request),
+        let (kind, info) = match (self.operation, self.info) {
+            (Operation::Create, Some(info)) => ("CreateOptions", info),
+            (Operation::Update, Some(info)) => ("UpdateOptions", info),
+            _ => return self.delete_options.clone(),
         };
         let mut options = json!({ "kind": kind, "apiVersion": "meta.k8s.io/v1" });
         for field in ["fieldManager", "fieldValidation"] {
@@ -130,11 +141,10 @@ impl<'a> Request<'a> {
                 options[field] = json!(info.parameter(field));
             }
         }
-        if request.dry_run {
+        if self.dry_run {
             options["dryRun"] = json!(["All"]);
         }
-        request.options = options;
-        Ok(request)
+        options
     }
 
     /// The name in the request's path, or that of a new object.

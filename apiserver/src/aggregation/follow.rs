@@ -263,7 +263,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let [Some(services), Some(targets), Some(slices)] = [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of) else {
         return;
     };
-    let mut revision = storage.caches.revision();
+    let mut news = storage.caches.news_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
     let (mut known, mut looks) = (Known::default(), JoinSet::new());
     let (mut seen, mut seen_targets) = (None, None);
     loop {
@@ -283,10 +283,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         let due = known.due();
         tokio::select! {
             () = cancel.cancelled() => return,
-            changed = revision.changed() => {
-                if changed.is_err() {
-                    return;
-                }
+            () = news.changed() => {
                 if !known.watched.is_empty() {
                     tokio::time::sleep(SETTLE).await;
                 }

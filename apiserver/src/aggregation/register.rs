@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use kontiki_api::{
     object::{condition, meta, set_condition},
     registry::{self, Resource, priority},
-    resources::API_SERVICES,
+    resources::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS},
     status::Status,
 };
 use serde_json::{Value, json};
@@ -116,11 +116,11 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (Kept, Value)
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
     let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
-    let mut revision = storage.caches.revision();
+    let mut news = storage.caches.news_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut at_start, mut seen, mut unfinished) = (true, None, false);
     loop {
         // Before the first list nothing is known to be missing.
-        let is_filled = *revision.borrow_and_update() > 0;
+        let is_filled = storage.caches.current_revision() > 0;
         let table = storage.caches.custom.table();
         let changes = (cache.version(), table.changes);
         if is_filled && (unfinished || seen != Some(changes)) {
@@ -133,10 +133,8 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             unfinished = !acts.fold(true, async |all, done| all & done).await;
             at_start &= unfinished;
         }
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = revision.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))), if unfinished => {}
+        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+            return;
         }
     }
 }

@@ -43,17 +43,13 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 async fn follow(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
-    let mut revision = storage.caches.revision();
+    let mut news = storage.caches.news_of(&[SECRETS]);
     let (mut window, mut failed) = (None, BTreeSet::new());
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let secrets = tokio::select! {
-            changed = revision.changed() => match changed {
-                Ok(()) if *revision.borrow_and_update() == 0 => continue,
-                Ok(()) => written(&cache, &mut window),
-                Err(_) => return,
-            },
+            () = news.changed() => written(&cache, &mut window),
             // One that is gone by now needs nothing.
             _ = again.tick(), if !failed.is_empty() => {
                 std::mem::take(&mut failed).iter().filter_map(|key: &String| cache.get(key)).collect()

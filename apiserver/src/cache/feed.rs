@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 use kontiki_api::{
     registry::{self, Resource},
-    resources::CUSTOM_RESOURCE_DEFINITIONS,
+    resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey},
 };
 use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use kontiki_store::{error::Error, kv::Kv};
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    news::{Followers, News},
     object::{ReadError, decode_object},
     pages,
     resource::ResourceCache,
@@ -29,6 +30,7 @@ pub struct Caches {
     by_prefix: RwLock<BTreeMap<String, Arc<ResourceCache>>>,
     definitions: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
+    followers: Followers,
     encryption: Encryption,
     /// The custom resources; each has a cache too.
     pub custom: CustomResources,
@@ -51,6 +53,22 @@ impl Caches {
     #[must_use]
     pub fn revision(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
+    }
+
+    /// Tells of changes of some built-in kinds.
+    #[must_use]
+    pub fn news_of(&self, kinds: &[ResourceKey]) -> News {
+        self.followers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
+    }
+
+    /// Says that every cache is complete up to a revision.
+    fn announce(&self, reached: i64) {
+        self.revision.send_if_modified(|revision| {
+            let forward = reached > *revision;
+            *revision = reached.max(*revision);
+            forward
+        });
+        self.followers.wake();
     }
 
     /// The revision now.
@@ -189,7 +207,14 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
     let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).and_then(|key| by_prefix.get(&key.prefix)).cloned();
     let (by_prefix, custom) = (RwLock::new(by_prefix), CustomResources::default());
-    let caches = Arc::new(Caches { by_prefix, definitions, revision: watch::channel(0).0, encryption, custom });
+    let caches = Arc::new(Caches {
+        by_prefix,
+        definitions,
+        revision: watch::channel(0).0,
+        followers: Followers::default(),
+        encryption,
+        custom,
+    });
     let feed = Arc::clone(&caches);
     tokio::spawn(async move {
         loop {
@@ -210,7 +235,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     let mut resume = caches.current_revision();
     if resume == 0 {
         resume = load(kv, caches).await?;
-        caches.revision.send_replace(resume);
+        caches.announce(resume);
     }
     // All keys, not only objects: a read index counts every revision.
     let everything = pb::WatchCreateRequest {
@@ -262,11 +287,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             caches.revision.send_replace(0);
             return Err(error);
         }
-        caches.revision.send_if_modified(|revision| {
-            let forward = reached > *revision;
-            *revision = reached.max(*revision);
-            forward
-        });
+        caches.announce(reached);
     }
 }
 

@@ -11,6 +11,7 @@
 mod decoded;
 mod feed;
 mod interest;
+mod news;
 mod object;
 mod pages;
 mod resource;
@@ -18,6 +19,7 @@ mod versions;
 
 pub use feed::{Caches, start};
 pub use interest::Interest;
+pub use news::News;
 pub use object::{CachedObject, ReadError, decode_object};
 pub use resource::{Change, Event, ResourceCache, Snapshot, Subscription, Window, WindowError};
 pub use versions::Versions;

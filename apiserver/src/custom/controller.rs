@@ -39,7 +39,7 @@ const MANAGER: &str = "kube-apiserver";
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
-    let mut revision = handle.server().storage.caches.revision();
+    let mut news = handle.server().storage.caches.news_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut overview, mut seen, mut unfinished) = (Overview::default(), None, false);
     loop {
         let changes = cache.version();
@@ -48,11 +48,8 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             let definitions = overview.update(&cache.snapshot());
             unfinished = !pass(&handle, resource, &definitions, &mut overview).await;
         }
-        let retry = RETRY.mul_f64(rand::random_range(0.5..1.5));
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = revision.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(retry), if unfinished => {}
+        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+            return;
         }
         if unfinished {
             // Objects that go one by one make many revisions; one look at a time is enough.

@@ -27,7 +27,7 @@ const CONDITION: &str = "Dangling";
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
-    let mut revision = server.storage.caches.revision();
+    let mut news = server.storage.caches.news_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let versions = (schemas.version(), levels.version());
@@ -36,10 +36,8 @@ pub async fn run(server: &ApiServer, cancel: CancellationToken) {
             let names: BTreeSet<String> = values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
             unfinished = !tell_all(server, &values(&schemas), &names).await;
         }
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = revision.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))), if unfinished => {}
+        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+            return;
         }
     }
 }

@@ -25,15 +25,9 @@ pub fn start(caches: Arc<Caches>, gate: Arc<Gate>, cancel: CancellationToken) {
 async fn follow(caches: &Caches, gate: &Gate) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
     let followed: Vec<Arc<ResourceCache>> = keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
-    let mut revision = caches.revision();
-    let mut seen = Vec::new();
-    while revision.changed().await.is_ok() {
-        revision.borrow_and_update();
-        let versions: Vec<_> = followed.iter().map(|cache| cache.version()).collect();
-        if versions == seen {
-            continue;
-        }
-        seen = versions;
+    let mut news = caches.news_of(&keys);
+    loop {
+        news.changed().await;
         let objects: Vec<Value> = followed
             .iter()
             .flat_map(|cache| cache.snapshot().values().map(|object| object.encoded.value()).collect::<Vec<_>>())

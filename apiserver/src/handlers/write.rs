@@ -91,19 +91,18 @@ pub enum Owners<'a> {
 /// create.
 pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
-    let mut object = body::decode(call, resource, options.validation)?;
-    check_namespace(&mut object, resource, &call.info.namespace)?;
-    resource.strategy.set_defaults(&mut object);
-    let owners = Owners::Written(&options.manager);
-    // A name that is made up may be taken; then another is.
-    let attempts = if meta::name(&object).is_empty() { NAME_ATTEMPTS } else { 1 };
-    for _ in 1..attempts {
-        match create_object(server, call, resource, object.clone(), owners).await {
-            Err(status) if status.reason == "AlreadyExists" => {}
+    let mut attempt = 1;
+    loop {
+        let mut object = body::decode(call, resource, options.validation)?;
+        check_namespace(&mut object, resource, &call.info.namespace)?;
+        resource.strategy.set_defaults(&mut object);
+        // A name that is made up may be taken; then another is.
+        let is_last = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS;
+        match create_object(server, call, resource, object, Owners::Written(&options.manager)).await {
+            Err(status) if !is_last && status.reason == "AlreadyExists" => attempt += 1,
             created => return created,
         }
     }
-    create_object(server, call, resource, object, owners).await
 }
 
 /// Creates an object as it was asked for and defaulted.
@@ -156,7 +155,7 @@ pub async fn create_object(
         return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
     }
     let is_generated = !meta::text(&object, "generateName").is_empty();
-    let stored = store_new(server, call, &request, object, matches!(owners, Owners::Written(_))).await;
+    let stored = store_new(server, &request, object, matches!(owners, Owners::Written(_))).await;
     let encoded = stored.map_err(|status| if is_generated { status.of_generated_name() } else { status })?;
     encode::object(StatusCode::CREATED, resource, &encoded, &accepted, encode::include_object(&call.info)?)
 }
@@ -175,44 +174,50 @@ pub(super) fn dedup_owners(object: &mut Value, is_admitted: bool) -> Option<Stri
 
 async fn store_new(
     server: &ApiServer,
-    call: &Call,
     request: &Request<'_>,
     mut object: Value,
     may_lose_owners: bool,
 ) -> Result<Encoded, Status> {
     let (resource, holds) = (request.resource, request.take_conditions());
-    let (name, namespace) = (meta::name(&object).to_owned(), meta::namespace(&object).to_owned());
+    let name = request.name;
     let mut allocation = (resource.key == SERVICES).then(|| (Allocation::new(server), object.clone()));
     loop {
         let guard = match &allocation {
-            Some((allocation, asked)) => {
-                object.clone_from(asked);
-                allocation.guard(&mut object, None).await?
-            }
+            Some((allocation, _)) => allocation.guard(&mut object, None).await?,
             None => Guard::default(),
         };
-        if is_dry_run(call)? {
-            match server.storage.get(resource, &namespace, &name).await {
-                Ok(found) => return Err(taken(resource, &name, meta::is_deleting(&found.encoded.value()))),
-                Err(status) if status.code == 404 => {}
-                Err(status) => return Err(status),
+        if request.dry_run {
+            return Box::pin(as_if_stored(server, request, &object)).await;
+        }
+        let mut new = server.storage.prepare(resource, object).await?;
+        let mut created = server.storage.create(resource, &new, &guard, &holds).await;
+        if may_lose_owners && created.as_ref().is_err_and(is_too_large) {
+            let mut lighter = new.value();
+            meta::remove(&mut lighter, "managedFields");
+            new = Box::pin(server.storage.prepare(resource, lighter)).await?;
+            created = Box::pin(server.storage.create(resource, &new, &guard, &holds)).await;
+        }
+        match (created?, &mut allocation) {
+            (None, _) => return Err(namespace::ended(server, request).await),
+            (Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)), _) => return Ok(encoded),
+            (Some(Written::Taken(refusals)), Some((allocation, asked))) => {
+                allocation.lost(name, refusals).await?;
+                object = asked.clone();
             }
-            let object = server.storage.as_read_back(resource, &object).await?;
-            return Encoded::from_value(&object, 0).map_err(|error| Status::internal_error(error.to_string()));
-        }
-        let created = server.storage.create(resource, &namespace, &name, &object, &guard, &holds).await;
-        if may_lose_owners && created.as_ref().is_err_and(is_too_large) && meta::remove(&mut object, "managedFields").is_some() {
-            continue;
-        }
-        let Some(written) = created? else { return Err(namespace::ended(server, request).await) };
-        match written {
-            Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded) => return Ok(encoded),
-            Written::Taken(refusals) => match &mut allocation {
-                Some((allocation, _)) => allocation.lost(&name, refusals).await?,
-                None => return Err(Status::internal_error("a key was taken that nobody has asked for")),
-            },
+            (Some(Written::Taken(_)), None) => return Err(Status::internal_error("a key was taken that nobody has asked for")),
         }
     }
+}
+
+/// What a dry run of a creation comes to.
+async fn as_if_stored(server: &ApiServer, request: &Request<'_>, object: &Value) -> Result<Encoded, Status> {
+    match server.storage.get(request.resource, request.namespace, request.name).await {
+        Ok(found) => return Err(taken(request.resource, request.name, found.header.is_deleting)),
+        Err(status) if status.code == 404 => {}
+        Err(status) => return Err(status),
+    }
+    let object = server.storage.as_read_back(request.resource, object).await?;
+    Encoded::from_value(&object, 0).map_err(|error| Status::internal_error(error.to_string()))
 }
 
 /// Fills in the request's namespace, and refuses another. What is in no namespace loses one that it names.
@@ -255,16 +260,20 @@ pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
 /// update of a part.
 pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "UpdateOptions", false)?;
-    let mut sent = body::decode(call, resource, options.validation)?;
-    check_namespace(&mut sent, resource, &call.info.namespace)?;
-    check_name(&sent, call)?;
-    resource.strategy.set_defaults(&mut sent);
-    let owners = Owners::Written(&options.manager);
-    call.warnings.extend(dedup_owners(&mut sent, false));
-    let stored = resource.to_stored(sent.clone());
-    match change_with(server, call, resource, part, owners, move |_| Ok(stored.clone())).await {
+    let read = || {
+        let mut sent = body::decode(call, resource, options.validation)?;
+        check_namespace(&mut sent, resource, &call.info.namespace)?;
+        check_name(&sent, call)?;
+        resource.strategy.set_defaults(&mut sent);
+        call.warnings.extend(dedup_owners(&mut sent, false));
+        Ok::<_, Status>(sent)
+    };
+    // What is wrong with the body is told first. Few updates need it a second time.
+    let (mut first, owners) = (Some(read()?), Owners::Written(&options.manager));
+    let sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
+    match change_with(server, call, resource, part, owners, sent).await {
         Err(status) if status.code == 404 && part == Part::Main && resource.stored().is_created_by_update() => {
-            create_by_update(server, call, resource, sent, owners).await
+            create_by_update(server, call, resource, read()?, owners).await
         }
         changed => changed,
     }

@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(500);
 pub async fn run(server: Arc<ApiServer>, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
     let Some(cache) = server.storage.caches.of(resource) else { return };
-    let mut revision = server.storage.caches.revision();
+    let mut news = server.storage.caches.news_of(&[VALIDATING_ADMISSION_POLICIES]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let changes = cache.version();
@@ -41,10 +41,8 @@ pub async fn run(server: Arc<ApiServer>, cancel: CancellationToken) {
                 }
             }
         }
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = revision.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))), if unfinished => {}
+        if cancel.run_until_cancelled(news.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+            return;
         }
     }
 }

@@ -18,6 +18,23 @@ const FATE_DEADLINE: Duration = Duration::from_secs(5);
 /// About how long until a store without a leader is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// An object that is to be created, encoded.
+pub struct NewObject {
+    key: String,
+    name: String,
+    uid: String,
+    served: Bytes,
+    stored: Bytes,
+}
+
+impl NewObject {
+    /// Decodes it again.
+    #[must_use]
+    pub fn value(&self) -> Value {
+        serde_json::from_slice(&self.served).unwrap_or_default()
+    }
+}
+
 /// What became of a creation.
 enum Fate {
     /// Done at this revision.
@@ -27,31 +44,36 @@ enum Fate {
 }
 
 impl Storage {
+    /// Makes an object ready to be created.
+    pub async fn prepare(&self, resource: &Resource, object: Value) -> Result<NewObject, Status> {
+        let (name, uid) = (meta::name(&object).to_owned(), meta::uid(&object).to_owned());
+        let key = keys::object(resource, meta::namespace(&object), &name);
+        let (served, stored) = self.both_bytes(resource, object).await?;
+        Ok(NewObject { key, name, uid, served, stored })
+    }
+
     /// Creates an object, which must have no stored one. `None`: something else does not hold that has to.
     pub async fn create(
         &self,
         resource: &Resource,
-        namespace: &str,
-        name: &str,
-        object: &Value,
+        object: &NewObject,
         guard: &Guard,
         holds: &[Condition],
     ) -> Result<Option<Written>, Status> {
-        let key = keys::object(resource, namespace, name);
-        let (served, stored) = self.both_bytes(resource, object).await?;
-        let stored = self.seal(resource, &key, stored)?;
-        let mut request = pb::TxnRequest { compare: vec![is_absent(&key)], ..pb::TxnRequest::default() };
-        request.success.push(put(&key, stored, self.lease(resource).await?));
+        let NewObject { key, name, uid, served, stored } = object;
+        let stored = self.seal(resource, key, stored.clone())?;
+        let mut request = pb::TxnRequest { compare: vec![is_absent(key)], ..pb::TxnRequest::default() };
+        request.success.push(put(key, stored, self.lease(resource).await?));
         self.add_guard(&mut request, guard)?;
         request.compare.extend(holds.iter().map(Condition::compare));
-        ask_for_taken(&mut request, &key, guard);
-        let answer = match self.insert(resource, &key, meta::uid(object), request).await? {
-            Fate::Created(revision) => return encode(&served, revision).map(Written::Stored).map(Some),
+        ask_for_taken(&mut request, key, guard);
+        let answer = match self.insert(resource, key, uid, request).await? {
+            Fate::Created(revision) => return encode(served, revision).map(Written::Stored).map(Some),
             Fate::Refused(answer) => answer,
         };
         match first_pair(&answer) {
             Some(found) => {
-                let found = self.current(resource, &key, &found).await;
+                let found = self.current(resource, key, &found).await;
                 Err(taken(resource, name, found.is_ok_and(|found| meta::is_deleting(&found.object.value()))))
             }
             None if answer.responses.iter().any(|response| pair(response).is_some()) => {

@@ -1,6 +1,9 @@
 //! Writes: one optimistic transaction each, repeated from a fresh read while somebody was faster.
+//!
+//! No decoded object waits for the store. Its hundreds of small pieces would leave the processor's caches meanwhile, and come back
+//! one by one to be freed and used again: that was a fifth of a write.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use kontiki_api::{
@@ -95,10 +98,10 @@ impl Storage {
 
     /// An object's bytes for clients and for the store: the same ones, unless it is stored as another version. Then clients
     /// get what reading it back would give them.
-    pub(super) async fn both_bytes(&self, resource: &Resource, object: &Value) -> Result<(Bytes, Bytes), Status> {
-        match self.to_stored(resource, object).await? {
+    pub(super) async fn both_bytes(&self, resource: &Resource, object: Value) -> Result<(Bytes, Bytes), Status> {
+        match self.to_stored(resource, &object).await? {
             Cow::Borrowed(_) => {
-                let bytes = stored_bytes(object);
+                let bytes = stored_bytes(&object);
                 Ok((bytes.clone(), bytes))
             }
             Cow::Owned(converted) => {
@@ -115,19 +118,28 @@ impl Storage {
         // A change from a stale object fails its compare and is computed again from the answer;
         // but an error computed from one must not be told before a fresh read.
         let fresh = cached.is_none();
-        let is_served =
-            cached.as_ref().zip(resource.strategy.custom()).is_some_and(|(object, served)| object.is_served_as_stored(&served));
-        let current = match cached {
+        let (current, served) = match cached {
             // How it lies in the store is asked when nothing else is a reason to write it.
-            Some(object) => Current { object: object.encoded.clone(), stale: false },
-            None => self
-                .read(resource, &key)
-                .await?
-                .ok_or_else(|| Status::not_found(resource.key.group, resource.key.plural, name))?,
+            Some(object) => {
+                let current = Current { object: object.encoded.clone(), stale: false };
+                (current, self.serve_anew(resource, object).await?.encoded.clone())
+            }
+            None => {
+                let missing = || Status::not_found(resource.key.group, resource.key.plural, name);
+                let current = self.read(resource, &key).await?.ok_or_else(missing)?;
+                let served = self.serve(resource, &current.object).await?;
+                (current, served)
+            }
         };
-        let stored = current.object.value();
-        let before = if is_served { stored } else { self.to_served(resource, stored).await? };
-        Ok(Transaction { storage: self, resource, key, before, current, fresh, attempt: 0 })
+        Ok(Transaction { storage: self, resource, key, current, served, decoded: OnceLock::new(), fresh, attempt: 0 })
+    }
+
+    /// A stored object as a resource serves it.
+    async fn serve(&self, resource: &Resource, stored: &Encoded) -> Result<Encoded, Status> {
+        if resource.strategy.custom().is_none() {
+            return Ok(stored.clone());
+        }
+        encode(&stored_bytes(&self.to_served(resource, stored.value()).await?), stored.resource_version())
     }
 
     /// Changes or removes an object. `change` sees the current object, with its resource version,
@@ -234,7 +246,9 @@ pub struct Transaction<'a> {
     key: String,
     /// The object as it is stored.
     current: Current,
-    before: Value,
+    /// As the resource serves it, in bytes and, while somebody decides, decoded.
+    served: Encoded,
+    decoded: OnceLock<Value>,
     /// Whether `current` was read after the transaction began.
     fresh: bool,
     attempt: usize,
@@ -244,7 +258,7 @@ impl Transaction<'_> {
     /// The object to decide from, with its resource version.
     #[must_use]
     pub fn object(&self) -> &Value {
-        &self.before
+        self.decoded.get_or_init(|| self.served.value())
     }
 
     /// Revision of the object's last change.
@@ -263,29 +277,25 @@ impl Transaction<'_> {
         };
         let revision = self.resource_version();
         let mut request = pb::TxnRequest { compare: vec![is_at(&self.key, revision)], ..pb::TxnRequest::default() };
-        let (mut written, mut served) = (None, Bytes::new());
-        let guard = match &outcome {
+        self.decoded.take();
+        let (shown, written, guard) = match outcome {
             Outcome::Store(object, guard) => {
-                let stored;
-                (served, stored) = self.storage.both_bytes(self.resource, object).await?;
-                if self.current.object.is_stored_as(&stored) && *guard == Guard::default() && !self.current.stale {
-                    if self.fresh || self.is_current().await? && !self.current.stale {
-                        return encode(&stored_bytes(&self.before), revision).map(Written::Unchanged).map(Some);
-                    }
-                    return Ok(None);
+                let (served, stored) = self.storage.both_bytes(self.resource, object).await?;
+                if self.current.object.is_stored_as(&stored) && guard == Guard::default() && !self.current.stale {
+                    let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
+                    return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
                 }
                 let stored = self.storage.seal(self.resource, &self.key, stored)?;
-                written = Some(stored.clone());
-                request.success.push(put(&self.key, stored, self.storage.lease(self.resource).await?));
-                guard
+                request.success.push(put(&self.key, stored.clone(), self.storage.lease(self.resource).await?));
+                (served, Some(stored), guard)
             }
-            Outcome::Remove(_, guard) => {
+            Outcome::Remove(shown, guard) => {
                 request.success.push(delete(&self.key));
-                guard
+                (stored_bytes(&shown), None, guard)
             }
         };
-        self.storage.add_guard(&mut request, guard)?;
-        ask_for_taken(&mut request, &self.key, guard);
+        self.storage.add_guard(&mut request, &guard)?;
+        ask_for_taken(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };
         let (answer, unknown) = self.storage.decide(operation, self.resource, request).await?;
         let found = first_pair(&answer);
@@ -295,10 +305,7 @@ impl Transaction<'_> {
             None => None,
         };
         if let Some(revision) = done {
-            return match &outcome {
-                Outcome::Store(..) => encode(&served, revision).map(Written::Stored).map(Some),
-                Outcome::Remove(shown, _) => encode(&stored_bytes(shown), revision).map(Written::Removed).map(Some),
-            };
+            return encode(&shown, revision).map(if written.is_some() { Written::Stored } else { Written::Removed }).map(Some);
         }
         // To decide anew could do a second time what the first attempt has done, and others have changed since.
         if let Some(unknown) = unknown {
@@ -306,7 +313,7 @@ impl Transaction<'_> {
         }
         let Some(pair) = found else { return Err(self.refusal(Status::not_found)) };
         if pair.mod_revision == revision {
-            return Ok(Some(Written::Taken(refusals(&answer, guard))));
+            return Ok(Some(Written::Taken(refusals(&answer, &guard))));
         }
         self.attempt += 1;
         if self.attempt == ATTEMPTS_MAX {
@@ -325,10 +332,8 @@ impl Transaction<'_> {
 
     /// Leaves the object alone, for a dry run. `None`: it has changed; decide again.
     pub async fn leave(&mut self) -> Result<Option<Written>, Status> {
-        if self.fresh || self.is_current().await? {
-            return encode(&stored_bytes(&self.before), self.resource_version()).map(Written::Unchanged).map(Some);
-        }
-        Ok(None)
+        let is_current = self.fresh || self.is_current().await?;
+        Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
     }
 
     /// A refusal that names the object.
@@ -345,7 +350,8 @@ impl Transaction<'_> {
     }
 
     async fn decide_from(&mut self, current: Current) -> Result<(), Status> {
-        self.before = self.storage.to_served(self.resource, current.object.value()).await?;
+        self.served = self.storage.serve(self.resource, &current.object).await?;
+        self.decoded.take();
         self.current = current;
         self.fresh = true;
         Ok(())

@@ -70,7 +70,7 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
         "object": object,
         "oldObject": old,
         "dryRun": request.dry_run,
-        "options": request.options,
+        "options": request.options(),
     });
     // A namespace is in itself.
     let namespace = if request.resource.key == NAMESPACES { request.name } else { request.namespace };

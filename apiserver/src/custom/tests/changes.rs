@@ -1,5 +1,7 @@
 //! What a change of a definition means to those who use its objects, and what they are refused.
 
+use std::sync::Arc;
+
 use http::Request;
 use http_body_util::BodyExt;
 
@@ -43,5 +45,47 @@ async fn no_part_of_an_object_takes_a_strategic_patch() {
         let answer = send(&handle, Method::PATCH, &format!("{FOOS}/a{part}"), &headers, "{}").await;
         assert_eq!(answer.code, 415);
         assert!(answer.json()["message"].as_str().unwrap().ends_with(accepted), "{part} {kind}");
+    }
+}
+
+#[tokio::test]
+async fn objects_that_were_read_before_are_as_the_definition_has_them_now() {
+    let handle = established().await;
+    ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+    let paths = [FOOS.to_owned(), FOOS.replace("v1", "v1beta1")];
+    let all_are = async |spec: Value| {
+        for path in paths.iter().chain(&paths) {
+            let (one, list) = (format!("{path}/a"), ask(&handle, Method::GET, path, Value::Null).await.1);
+            let one = ask(&handle, Method::GET, &one, Value::Null).await.1;
+            assert_eq!((&one["spec"], &list["items"][0]), (&spec, &one), "{path}");
+            assert!(path.contains(&format!("{}/", one["apiVersion"].as_str().unwrap())), "{path}");
+        }
+    };
+    all_are(json!({"size": 1, "color": "red"})).await;
+    let mut changed = definition()["spec"].take();
+    for version in changed["versions"].as_array_mut().unwrap() {
+        let fields = &mut version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"];
+        fields["shape"] = json!({"type": "string", "default": "round"});
+    }
+    assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({ "spec": changed })).await.0, 200);
+    handle.server().storage.catch_up().await.unwrap();
+    let test = json!([{"op": "test", "path": "/spec/shape", "value": "round"}]).to_string();
+    let patch = [("content-type", "application/json-patch+json")];
+    assert_eq!(send(&handle, Method::PATCH, &format!("{FOOS}/a?dryRun=All"), &patch, test).await.code, 200);
+    all_are(json!({"size": 1, "color": "red", "shape": "round"})).await;
+}
+
+#[tokio::test]
+async fn each_version_of_an_object_is_made_once() {
+    let handle = established().await;
+    ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+    let server = handle.server();
+    for version in ["v1", "v1beta1"] {
+        let resource = server.find("example.com", version, "foos").await.unwrap();
+        let read = async || server.storage.get(resource, "default", "a").await.unwrap();
+        let (first, stored) = (read().await, server.storage.get_cached(resource, "default", "a").unwrap());
+        let known = stored.served(&resource.strategy.custom().unwrap()).unwrap();
+        assert!(Arc::ptr_eq(&first, &known) && Arc::ptr_eq(&first, &read().await), "{version}");
+        assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "what is served as it is stored takes no more room");
     }
 }

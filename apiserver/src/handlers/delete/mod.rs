@@ -70,7 +70,7 @@ fn asked<'a>(
     let mut request = Request::of(call, resource, Operation::Delete, name)?;
     request.namespace = namespace;
     request.dry_run = options.dry_run;
-    request.options.clone_from(&options.shown);
+    request.delete_options.clone_from(&options.shown);
     if let Some(warning) = plan::warning(resource, options) {
         request.warn(warning);
     }

@@ -121,3 +121,42 @@ async fn large_answers_are_compressed_for_those_who_ask() {
             .contains_key("content-encoding")
     );
 }
+
+#[tokio::test]
+async fn metadata_alone_and_deletions_are_the_same_in_every_encoding() {
+    use http_body_util::BodyExt;
+    let handle = with_maps(&["a"]).await;
+    let (path, partial) = (format!("{MAPS}/a"), "as=PartialObjectMetadata;v=v1;g=meta.k8s.io");
+    let whole = get(&handle, &path).await.json();
+    let (json, binary) = (format!("application/json;{partial}"), format!("{};{partial}", protobuf::MEDIA_TYPE));
+    let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
+    let alone = |object: &Value| kontiki_api::table::partial_object_metadata(object, "meta.k8s.io/v1");
+    let encoded = |object: &Value| protobuf::encode::encode_any(object).unwrap();
+    // The resource version is the first of the metadata that is sent, and protobuf's fields may stand in any order.
+    let sorted = |bytes: &[u8]| {
+        let mut bytes = bytes.to_vec();
+        bytes.sort_unstable();
+        bytes
+    };
+    assert_eq!(ask(&path, &json).await.json(), alone(&whole));
+    assert_eq!(sorted(&ask(&path, &binary).await.body), sorted(&encoded(&alone(&whole))));
+    let list = ask(MAPS, &json.replace("Metadata", "MetadataList")).await.json();
+    assert_eq!(list["items"], json!([alone(&whole)]));
+    assert_eq!(sorted(&ask(MAPS, &binary.replace("Metadata", "MetadataList")).await.body), sorted(&encoded(&list)));
+
+    assert_eq!(testing::send(&handle, Method::DELETE, &path, &[], "").await.code, StatusCode::OK);
+    let first_event = async |accept: &str| {
+        let request = http::Request::get(format!("{MAPS}?watch=true&pretty=true&resourceVersion={}", version(&whole)));
+        let request = request.header("accept", accept).body(bytes::Bytes::new()).unwrap();
+        let mut events = handle.call(crate::auth::UserInfo::apiserver(), request).await.into_body();
+        events.frame().await.unwrap().unwrap().into_data().unwrap()
+    };
+    let gone = serde_json::from_slice::<Value>(&first_event("application/json").await).unwrap()["object"].take();
+    assert!(version(&gone) > version(&whole));
+    let event: Value = serde_json::from_slice(&first_event(&json).await).unwrap();
+    assert_eq!(event, json!({"type": "DELETED", "object": alone(&gone)}));
+    for (accept, object) in [(protobuf::MEDIA_TYPE, gone.clone()), (&binary, alone(&gone))] {
+        let expected = protobuf::encode::watch_frame("DELETED", &encoded(&object));
+        assert_eq!(sorted(&first_event(accept).await), sorted(&expected), "{accept}");
+    }
+}

@@ -1,0 +1,85 @@
+//! Waking of those who follow a few kinds. Were each woken by each revision, a write of a pod would cost what they all cost.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::ResourceCache;
+
+/// All who follow some kinds.
+#[derive(Default)]
+pub(super) struct Followers(Mutex<Vec<Follower>>);
+
+struct Follower {
+    /// Each cache, and its version when the follower was woken last.
+    caches: Vec<(Arc<ResourceCache>, Option<(u64, i64)>)>,
+    wake: watch::Sender<()>,
+}
+
+impl Followers {
+    /// Another one, who is woken by the next revision whatever that brings.
+    pub(super) fn add(&self, caches: impl Iterator<Item = Arc<ResourceCache>>, revision: watch::Receiver<i64>) -> News {
+        let (wake, own) = watch::channel(());
+        self.0.lock().push(Follower { caches: caches.map(|cache| (cache, None)).collect(), wake });
+        News { own, revision }
+    }
+
+    /// Wakes those of whose kinds an object has changed.
+    pub(super) fn wake(&self) {
+        self.0.lock().retain_mut(|follower| {
+            let mut has_news = false;
+            for (cache, seen) in &mut follower.caches {
+                let version = Some(cache.version());
+                has_news |= std::mem::replace(seen, version) != version;
+            }
+            !has_news || follower.wake.send(()).is_ok()
+        });
+    }
+}
+
+/// What one follower waits for.
+pub struct News {
+    own: watch::Receiver<()>,
+    revision: watch::Receiver<i64>,
+}
+
+impl News {
+    /// Waits until an object of its kinds may have changed, and the caches are filled. Cancellation-safe.
+    pub async fn changed(&mut self) {
+        if self.own.changed().await.is_err() {
+            // The caches are gone.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// The same for whoever has work left that may fail no longer once anything has changed, or after about `retry`.
+    pub async fn changed_or_retry(&mut self, retry: Option<Duration>) {
+        let Some(retry) = retry else { return self.changed().await };
+        drop(tokio::time::timeout(retry.mul_f64(rand::random_range(0.5..1.5)), self.revision.changed()).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures::FutureExt;
+    use http::Method;
+    use kontiki_api::resources::SECRETS;
+    use serde_json::json;
+
+    use crate::{auth::UserInfo, testing};
+
+    #[tokio::test]
+    async fn a_follower_is_woken_by_its_kinds_alone() {
+        let handle = testing::server().await;
+        let storage = &handle.server().storage;
+        let mut news = storage.caches.news_of(&[SECRETS]);
+        for (plural, name, wakes) in [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)] {
+            let (path, object) = (format!("/api/v1/namespaces/default/{plural}"), json!({"metadata": {"name": name}}));
+            assert_eq!(testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await.0, 201);
+            storage.catch_up().await.unwrap();
+            assert_eq!(news.changed().now_or_never().is_some(), wakes, "{name}");
+        }
+    }
+}
