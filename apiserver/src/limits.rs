@@ -15,7 +15,9 @@ pub const REQUEST_DEADLINE: Duration = Duration::from_secs(60);
 /// Events that a watch takes from the window at a time.
 pub const WATCH_BATCH: usize = 256;
 /// Pieces of a watch's body that wait for the connection.
-pub const WATCH_QUEUE: usize = 64;
+pub const WATCH_QUEUE: usize = 4;
+/// Bytes of events from which on they are such a piece: with the last of them most fit into one frame of HTTP/2.
+pub const WATCH_PIECE_BYTES: usize = 12 * 1024;
 /// Watches that all clients together may have open.
 pub const WATCHES_MAX: usize = 100_000;
 /// Watches that one user may have open: a controller manager has some hundreds.
@@ -32,8 +34,6 @@ const WATCH_REST_MIN: Duration = Duration::from_millis(2);
 pub const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
 /// Shortest life of a watch that names none, unless somebody has settled it; the longest is twice this.
 pub const WATCH_LIFE: Duration = Duration::from_secs(1800);
-
-const _: () = assert!(WATCH_QUEUE < WATCH_BATCH * 3, "a batch waits for the connection, not the other way round");
 
 /// How long a watch that has just sent something gathers what comes next, where `company` watches hear of the same events.
 /// What each event costs them is its way through their connections, so that many watchers of a busy collection would take

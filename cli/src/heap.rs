@@ -109,7 +109,8 @@ mod tests {
         for number in 0..=u8::MAX {
             words.push(u64::from(number));
             wide.push(Wide(number));
-            assert!(words.as_ptr().is_aligned() && wide.as_ptr().is_aligned() && wide.clone().as_ptr().is_aligned());
+            let copy = wide.clone();
+            assert!(words.as_ptr().is_aligned() && wide.as_ptr().is_aligned() && copy.as_ptr().is_aligned());
         }
         assert!(words.iter().zip(wide).all(|(word, wide)| *word == u64::from(wide.0)));
     }

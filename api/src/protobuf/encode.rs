@@ -138,16 +138,14 @@ fn list_metadata(metadata: &Map<String, Value>) -> Vec<u8> {
     bytes
 }
 
-/// A frame of a watch: its length, then the event with the object in its envelope.
-#[must_use]
-pub fn watch_frame(event_type: &str, object: &[u8]) -> Bytes {
-    let mut event = Vec::with_capacity(object.len() + event_type.len() + 24);
-    event.extend_from_slice(&[0; 4]);
-    put_bytes(&mut event, 1, event_type.as_bytes());
-    put_message(&mut event, 2, |bytes| put_bytes(bytes, 1, object));
-    let length = u32::try_from(event.len() - 4).unwrap_or(u32::MAX);
-    event[..4].copy_from_slice(&length.to_be_bytes());
-    event.into()
+/// Writes a frame of a watch: its length, then the event with the object in its envelope.
+pub fn put_watch_frame(bytes: &mut Vec<u8>, event_type: &str, object: &[u8]) {
+    bytes.extend_from_slice(&[0; 4]);
+    let start = bytes.len();
+    put_bytes(bytes, 1, event_type.as_bytes());
+    put_message(bytes, 2, |bytes| put_bytes(bytes, 1, object));
+    let length = u32::try_from(bytes.len() - start).unwrap_or(u32::MAX);
+    bytes[start - 4..start].copy_from_slice(&length.to_be_bytes());
 }
 
 #[cfg(test)]
@@ -272,7 +270,9 @@ mod tests {
 
     #[test]
     fn a_frame_begins_with_its_length() {
-        let frame = watch_frame("ADDED", b"object");
+        let mut bytes = b"before".to_vec();
+        put_watch_frame(&mut bytes, "ADDED", b"object");
+        let frame = bytes.strip_prefix(b"before").unwrap();
         assert_eq!(&frame[..4], [0, 0, 0, u8::try_from(frame.len() - 4).unwrap()]);
         assert_eq!(&frame[4..], b"\x0a\x05ADDED\x12\x08\x0a\x06object");
     }

@@ -28,6 +28,8 @@ const RETRY: Duration = Duration::from_millis(100);
 /// The caches of all stored resources.
 pub struct Caches {
     by_prefix: RwLock<BTreeMap<String, Arc<ResourceCache>>>,
+    /// Those that are always there, without a lock: each write looks at a dozen.
+    built_in: ahash::HashMap<String, Arc<ResourceCache>>,
     definitions: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
     followers: Followers,
@@ -40,7 +42,7 @@ impl Caches {
     /// Cache of a resource.
     #[must_use]
     pub fn of(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
-        self.by_prefix.read().get(&resource.prefix).cloned()
+        self.built_in.get(&resource.prefix).cloned().or_else(|| self.by_prefix.read().get(&resource.prefix).cloned())
     }
 
     /// All caches.
@@ -206,9 +208,11 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         |resource: &'static Resource| (resource.prefix.clone(), Arc::new(ResourceCache::new(resource, resource.prefix.clone())));
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
     let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).and_then(|key| by_prefix.get(&key.prefix)).cloned();
+    let built_in = by_prefix.clone().into_iter().collect();
     let (by_prefix, custom) = (RwLock::new(by_prefix), CustomResources::default());
     let caches = Arc::new(Caches {
         by_prefix,
+        built_in,
         definitions,
         revision: watch::channel(0).0,
         followers: Followers::default(),

@@ -11,9 +11,12 @@ use super::ResourceCache;
 #[derive(Default)]
 pub(super) struct Followers(Mutex<Vec<Follower>>);
 
+/// See [`ResourceCache::version`].
+type Version = (u64, i64);
+
 struct Follower {
     /// Each cache, and its version when the follower was woken last.
-    caches: Vec<(Arc<ResourceCache>, Option<(u64, i64)>)>,
+    caches: Vec<(Arc<ResourceCache>, Option<Version>)>,
     wake: watch::Sender<()>,
 }
 

@@ -102,16 +102,7 @@ impl Change<'_> {
             return Err(Status::invalid(key.group, key.plural, name, &[error]));
         }
         if !self.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
-            let (wanted, found) = (meta::uid(new), meta::uid(old));
-            let stored = keys::object(self.resource, meta::namespace(old), name);
-            // Kubernetes keeps custom resources below another path than built-in kinds, and tells it so.
-            let prefix = if self.resource.strategy.custom().is_some() { "" } else { "/registry" };
-            let stored = stored.strip_prefix(prefix).unwrap_or(&stored);
-            let why = format!(
-                "StorageError: invalid object, Code: 4, Key: {stored}, ResourceVersion: 0, AdditionalErrorMsg: \
-                 Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
-            );
-            return Err(Status::conflict(key.group, key.plural, name, &why));
+            return Err(other_object(self.resource, new, meta::uid(old)));
         }
         Ok(())
     }
@@ -162,6 +153,20 @@ impl Change<'_> {
             }
         }
     }
+}
+
+/// The answer to an update that names another UID than the object has; none has that is not there.
+pub(super) fn other_object(resource: &Resource, sent: &Value, found: &str) -> Status {
+    let (name, wanted) = (meta::name(sent), meta::uid(sent));
+    let stored = keys::object(resource, meta::namespace(sent), name);
+    // Kubernetes keeps custom resources below another path than built-in kinds, and tells it so.
+    let prefix = if resource.strategy.custom().is_some() { "" } else { "/registry" };
+    let stored = stored.strip_prefix(prefix).unwrap_or(&stored);
+    let why = format!(
+        "StorageError: invalid object, Code: 4, Key: {stored}, ResourceVersion: 0, AdditionalErrorMsg: \
+         Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
+    );
+    Status::conflict(resource.key.group, resource.key.plural, name, &why)
 }
 
 /// The keys that go with an object.

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::{
     allocation::{self, Allocation},
     apply, body,
-    change::{Change, Decided},
+    change::{Change, Decided, other_object},
     encode, options, ownership,
 };
 use crate::{
@@ -289,8 +289,8 @@ async fn create_by_update(
 ) -> Result<Response<Body>, Status> {
     let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
     server.authorize(&call.user, &attributes).await?;
-    if !matches!(meta::resource_version(&object), "" | "0") || !meta::uid(&object).is_empty() {
-        return Err(Status::not_found(resource.key.group, resource.key.plural, &call.info.name));
+    if !meta::uid(&object).is_empty() {
+        return Err(other_object(resource, &object, ""));
     }
     create_object(server, call, resource, object, owners).await
 }

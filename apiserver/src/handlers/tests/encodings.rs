@@ -156,7 +156,8 @@ async fn metadata_alone_and_deletions_are_the_same_in_every_encoding() {
     let event: Value = serde_json::from_slice(&first_event(&json).await).unwrap();
     assert_eq!(event, json!({"type": "DELETED", "object": alone(&gone)}));
     for (accept, object) in [(protobuf::MEDIA_TYPE, gone.clone()), (&binary, alone(&gone))] {
-        let expected = protobuf::encode::watch_frame("DELETED", &encoded(&object));
+        let mut expected = Vec::new();
+        protobuf::encode::put_watch_frame(&mut expected, "DELETED", &encoded(&object));
         assert_eq!(sorted(&first_event(accept).await), sorted(&expected), "{accept}");
     }
 }

@@ -216,3 +216,17 @@ async fn a_patch_is_for_the_pod_that_was_meant() {
     }
     assert_eq!(patch("status", &pod["metadata"]["uid"]).await["status"]["phase"], "Failed");
 }
+
+#[tokio::test]
+async fn an_update_makes_a_lease_anew_that_is_gone_unless_it_means_that_very_one() {
+    let handle = testing::server().await;
+    let path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/a";
+    let put =
+        async |metadata: Value| testing::send(&handle, Method::PUT, path, &[], json!({ "metadata": metadata }).to_string()).await;
+    let refused = put(json!({"name": "a", "resourceVersion": "1", "uid": "gone"})).await;
+    assert_eq!(refused.code, StatusCode::CONFLICT);
+    assert!(refused.json()["message"].as_str().unwrap().ends_with("UID in precondition: gone, UID in object meta: "));
+    let made = put(json!({"name": "a", "resourceVersion": "1"})).await;
+    assert_eq!(made.code, StatusCode::CREATED);
+    assert!(version(&made.json()) > 1);
+}

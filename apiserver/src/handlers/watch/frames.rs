@@ -1,4 +1,4 @@
-//! Events in the form and encoding that a watcher asked for.
+//! Events in the form and encoding that a watcher asked for, written one behind the other: what has happened together leaves as one piece.
 
 use bytes::Bytes;
 use http::HeaderValue;
@@ -14,8 +14,12 @@ use serde_json::{Value, json};
 use crate::{
     cache::{CachedObject, Event},
     handlers::encode::{self, Source},
+    limits::WATCH_PIECE_BYTES,
     negotiate::{Accepted, Encoding, Form},
 };
+
+/// Bytes of a frame beside its object, at most.
+const FRAME_BYTES: usize = 40;
 
 /// Media type of a stream of events.
 pub(super) fn media_type(accepted: &Accepted) -> HeaderValue {
@@ -31,48 +35,73 @@ pub(super) struct Frames {
     accepted: Accepted,
     include: IncludeObject,
     columns_sent: bool,
+    /// Frames that were not taken yet.
+    written: Vec<u8>,
+    /// How many are about to be written.
+    expected: usize,
 }
 
 impl Frames {
     pub(super) fn new(resource: &'static Resource, accepted: Accepted, include: IncludeObject) -> Self {
         // An event is one line.
-        Self { resource, accepted: Accepted { pretty: false, ..accepted }, include, columns_sent: false }
+        Self {
+            resource,
+            accepted: Accepted { pretty: false, ..accepted },
+            include,
+            columns_sent: false,
+            written: Vec::new(),
+            expected: 0,
+        }
+    }
+
+    /// Says how many frames are about to be written at most, so that room is made once.
+    pub(super) fn expect(&mut self, frames: usize) {
+        self.expected = frames;
+    }
+
+    /// Whether they are enough for a piece of the answer.
+    pub(super) fn is_full(&self) -> bool {
+        self.written.len() >= WATCH_PIECE_BYTES
+    }
+
+    /// The frames that were written since the last time.
+    pub(super) fn take(&mut self) -> Option<Bytes> {
+        (!self.written.is_empty()).then(|| std::mem::take(&mut self.written).into())
     }
 
     /// An object that is there, came or changed.
-    pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) -> Bytes {
-        self.object(event_type, Source::Cached(object))
+    pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) {
+        self.object(event_type, Source::Cached(object));
     }
 
     /// An object that went, as it was last, with the version of its going.
-    pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) -> Bytes {
-        self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)))
+    pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) {
+        self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));
     }
 
     /// Progress: everything up to a revision was sent. `initial_end` marks the end of the state.
-    pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) -> Bytes {
+    pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) {
         let mut metadata = json!({ "resourceVersion": revision.to_string() });
         if initial_end {
             metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
         }
         let key = &self.resource.key;
-        self.value("BOOKMARK", json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }))
+        self.value("BOOKMARK", json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }));
     }
 
     /// Why the watch ends.
-    pub(super) fn error(&self, status: &Status) -> Bytes {
-        self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default())
+    pub(super) fn error(&mut self, status: &Status) {
+        self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default());
     }
 
-    fn object(&mut self, event_type: &str, object: Source<'_>) -> Bytes {
+    fn object(&mut self, event_type: &str, object: Source<'_>) {
         match object.without_decoding(self.resource, &self.accepted) {
-            Some(bytes) if self.accepted.encoding == Encoding::Protobuf => protobuf::watch_frame(event_type, &bytes),
-            Some(bytes) => line(event_type, &bytes),
+            Some(bytes) => self.write(event_type, &bytes, self.accepted.encoding),
             None => self.value(event_type, object.encoded().value()),
         }
     }
 
-    fn value(&mut self, event_type: &str, value: Value) -> Bytes {
+    fn value(&mut self, event_type: &str, value: Value) {
         let shown = match &self.accepted.form {
             Form::Object if event_type == "BOOKMARK" => value,
             Form::Object => self.resource.to_served(value),
@@ -86,21 +115,27 @@ impl Frames {
                 json!({ "kind": "Table", "apiVersion": version, "metadata": metadata, "columnDefinitions": columns, "rows": [row] })
             }
         };
-        self.encode(event_type, &shown)
+        self.encode(event_type, &shown);
     }
 
-    fn encode(&self, event_type: &str, value: &Value) -> Bytes {
-        if self.accepted.encoding == Encoding::Protobuf
-            && let Some(object) = protobuf::encode_any(value)
-        {
-            return protobuf::watch_frame(event_type, &object);
+    fn encode(&mut self, event_type: &str, value: &Value) {
+        match (self.accepted.encoding == Encoding::Protobuf).then(|| protobuf::encode_any(value)).flatten() {
+            Some(object) => self.write(event_type, &object, Encoding::Protobuf),
+            None => self.write(event_type, value.to_string().as_bytes(), Encoding::Json),
         }
-        line(event_type, value.to_string().as_bytes())
     }
-}
 
-/// An event as a line of JSON.
-fn line(event_type: &str, object: &[u8]) -> Bytes {
-    let parts: [&[u8]; 5] = [b"{\"type\":\"", event_type.as_bytes(), b"\",\"object\":", object, b"}\n"];
-    Bytes::from(parts.concat())
+    fn write(&mut self, event_type: &str, object: &[u8], encoding: Encoding) {
+        if self.written.is_empty() {
+            let frame = object.len() + FRAME_BYTES;
+            self.written.reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_PIECE_BYTES));
+        }
+        self.expected = self.expected.saturating_sub(1);
+        if encoding == Encoding::Protobuf {
+            return protobuf::put_watch_frame(&mut self.written, event_type, object);
+        }
+        for part in [br#"{"type":""#, event_type.as_bytes(), br#"","object":"#, object, b"}\n"] {
+            self.written.extend_from_slice(part);
+        }
+    }
 }

@@ -55,6 +55,8 @@ struct Watch {
     bookmarks: bool,
     deadline: Instant,
     sender: mpsc::Sender<Bytes>,
+    /// Whether each event is a message of a WebSocket.
+    is_socket: bool,
     /// Everything up to this revision was sent, or concerns this client not.
     reached: i64,
     /// The client knows everything up to this revision from a list or from the store's history: a cache that lags behind
@@ -69,6 +71,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let options = Options::of(resource, info, server.options.settings.watch_life)?;
     let cache = server.storage.caches.of(resource).ok_or_else(Status::no_such_path)?;
     let place = (limit::take(&server.watches, &call.user.name)?, server.counters.long_running(info, &call.headers));
+    let socket = websocket::offered(call)?;
     let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
     let namespace = info.namespace_of(resource);
     let watch = Watch {
@@ -83,6 +86,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         bookmarks: options.bookmarks,
         deadline: Instant::now() + options.timeout,
         sender,
+        is_socket: socket.is_some(),
         reached: 0,
         known: 0,
     };
@@ -98,7 +102,6 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     if state {
         server.storage.all_readable(resource, &watch.prefix)?;
     }
-    let socket = websocket::offered(call)?;
     // What was said of the objects before the watch began does not end it.
     let closed = cache.closed();
     let shutdown = server.shutdown.clone();
@@ -195,17 +198,19 @@ impl Watch {
             let all: Vec<_> =
                 from.take_while(|(key, _)| key.starts_with(&prefix)).map(|(_, object)| Arc::clone(object)).collect();
             for some in all.chunks(WATCH_BATCH) {
-                for object in self.selected_state(some.to_vec()).await? {
-                    let frame = self.frames.state("ADDED", &object);
-                    self.send(frame).await?;
+                let objects = self.selected_state(some.to_vec()).await?;
+                self.frames.expect(objects.len());
+                for object in objects {
+                    self.frames.state("ADDED", &object);
+                    self.send_if_full().await?;
                 }
             }
         }
         self.reached = complete.max(last);
         if end_mark {
-            let frame = self.frames.bookmark(self.reached, true);
-            self.send(frame).await?;
+            self.frames.bookmark(self.reached, true);
         }
+        self.send().await?;
         Ok(subscription)
     }
 
@@ -240,16 +245,18 @@ impl Watch {
                 if events.is_empty() {
                     break;
                 }
+                self.frames.expect(events.len());
                 for event in &events {
-                    self.send_event(event).await?;
+                    self.write_event(event).await?;
                 }
+                self.send().await?;
                 rested = Instant::now() + watch_rest(subscription.company());
             }
             self.reached = self.reached.max(complete);
             let now = Instant::now();
             if self.bookmarks && now >= next_bookmark {
-                let frame = self.frames.bookmark(self.reached, false);
-                self.send(frame).await?;
+                self.frames.bookmark(self.reached, false);
+                self.send().await?;
                 next_bookmark = now + BOOKMARK_PERIOD;
                 if now < self.last_bookmark() {
                     next_bookmark = next_bookmark.min(self.last_bookmark());
@@ -317,11 +324,12 @@ impl Watch {
                     self.storage.encryption.unlock(&pair.value).await;
                 }
                 match self.decode(event) {
-                    Ok(Some(event)) => self.send_event(&event).await?,
+                    Ok(Some(event)) => self.write_event(&event).await?,
                     Ok(None) => {}
                     Err(why) => return self.end_with(&Status::internal_error(why)).await,
                 }
             }
+            self.send().await?;
             if let Some(header) = response.header.filter(|_| response.events.is_empty() && !response.created) {
                 self.reached = self.reached.max(header.revision);
             }
@@ -359,7 +367,7 @@ impl Watch {
         Ok(change.map(|change| Event { revision: pair.mod_revision, change }))
     }
 
-    async fn send_event(&mut self, event: &Event) -> Result<(), Ended> {
+    async fn write_event(&mut self, event: &Event) -> Result<(), Ended> {
         // A revision may have changed several objects.
         if event.revision <= self.known || event.revision < self.reached {
             return Ok(());
@@ -380,9 +388,11 @@ impl Watch {
         let is_served = converted.is_some() || self.resource.strategy.custom().is_none();
         let served = if is_served { None } else { Some(self.served(object).await?) };
         let object = served.as_ref().unwrap_or(object);
-        let frame =
-            if event_type == "DELETED" { self.frames.deletion(event, object) } else { self.frames.state(event_type, object) };
-        self.send(frame).await
+        match event_type {
+            "DELETED" => self.frames.deletion(event, object),
+            _ => self.frames.state(event_type, object),
+        }
+        self.send_if_full().await
     }
 
     /// Whether the selector names fields of a custom resource, which each of its versions may have elsewhere.
@@ -412,12 +422,18 @@ impl Watch {
     }
 
     async fn end_with<T>(&mut self, status: &Status) -> Result<T, Ended> {
-        let frame = self.frames.error(status);
-        self.send(frame).await?;
+        self.frames.error(status);
+        self.send().await?;
         Err(Ended)
     }
 
-    async fn send(&self, frame: Bytes) -> Result<(), Ended> {
-        self.sender.send(frame).await.map_err(|_| Ended)
+    async fn send_if_full(&mut self) -> Result<(), Ended> {
+        if self.is_socket || self.frames.is_full() { self.send().await } else { Ok(()) }
+    }
+
+    /// Sends the frames that were written.
+    async fn send(&mut self) -> Result<(), Ended> {
+        let Some(frames) = self.frames.take() else { return Ok(()) };
+        self.sender.send(frames).await.map_err(|_| Ended)
     }
 }
