@@ -163,6 +163,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let written: Result<Endpoints, _> = match &have {
         Some(have) => {
             body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
+            // Without it an update makes anew what went with its Service a moment ago.
+            body["metadata"]["uid"] = json!(have.metadata.uid);
             client.update(ENDPOINTS, &key.namespace, &key.name, &body).await
         }
         None => client.create(ENDPOINTS, &key.namespace, &body).await,

@@ -3,7 +3,7 @@
 # WORKS names what is measured, as load/src/bin/api_load/main.rs does.
 kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || true)}
 kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
-api_works=${WORKS:-create get patch list gzip watch $(echo pod-{create,get,patch,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
+api_works=${WORKS:-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {

@@ -49,7 +49,7 @@ pids=()
 say "a cluster"
 export KONTIKI_STATE=$state/cluster KUBECONFIG=$state/kubeconfig
 "$work/kontiki" up --name profile --port 28443 --servers 1 --agents 1 >&2
-"$api_load" "$KUBECONFIG" 64 5 >&2
+"$api_load" "$KUBECONFIG" 64 3 >&2
 k() { kubectl --cache-dir="$state/cache" "$@" >/dev/null; }
 k create deployment many --image=nowhere.invalid/none --replicas=50
 for _ in $(seq 20); do k get pods,deployments,events -o wide; k get pods -o yaml; k describe deployment many; done

@@ -7,9 +7,8 @@ use serde_json::{Map, Value};
 
 use super::{definition::Version, prune, schema::Schema};
 use crate::{
-    decode::{self, Decoded, Dialect, FieldValidation, Findings, go_syntax_error, go_value, strict_error, walk_value},
+    decode::{self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error, walk_value},
     field::FieldError,
-    kinds::common::items_mut,
     object::meta,
     path::Path,
     schema::{self, Type},
@@ -125,7 +124,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
     if !metadata.is_object() {
         return Err(format!("json: cannot unmarshal {} into Go value of type v1.ObjectMeta", go_value(metadata)));
     }
-    let (cleaned, findings) = walk_metadata(metadata.take(), type_);
+    let (cleaned, findings) = walk_value(metadata.take(), type_, Dialect::Json);
     if let Some(error) = findings.error {
         return Err(error);
     }
@@ -135,17 +134,6 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
         field.map(|field| format!("{path}.{field}"))
     };
     Ok(findings.strict.iter().filter_map(strip).collect())
-}
-
-/// Sets of owned fields stay as they are, and are most of the metadata: they are spared the walk.
-fn walk_metadata(mut metadata: Value, type_: &'static Type) -> (Value, Findings) {
-    fn sets(metadata: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
-        items_mut(metadata, "/managedFields").filter_map(|entry| entry.get_mut("fieldsV1")?.as_object_mut())
-    }
-    let spared: Vec<_> = sets(&mut metadata).map(std::mem::take).collect();
-    let (mut cleaned, findings) = walk_value(metadata, type_, Dialect::Json);
-    sets(&mut cleaned).zip(spared).for_each(|(place, set)| *place = set);
-    (cleaned, findings)
 }
 
 /// What makes an object inside the object one: what it is must be said in words, and its metadata is as every object's.

@@ -23,7 +23,8 @@ pub(crate) use scalar::is_zero;
 pub use scalar::read_time;
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
-pub(crate) use walk::{Findings, walk_changes, walk_text, walk_value};
+use walk::Findings;
+pub(crate) use walk::{walk_changes, walk_text, walk_value};
 pub(crate) use words::go_value;
 pub use words::not_an_object;
 

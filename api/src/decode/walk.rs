@@ -16,6 +16,7 @@ use super::{
     words::{converter_mismatch, embedded, go_number, go_type_of_field, go_value},
 };
 use crate::{
+    kinds::common::items_mut,
     path::Path,
     schema::{self, Field, Scalar, Shape, Type},
 };
@@ -72,8 +73,21 @@ pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Fin
     }
 }
 
-/// Checks and cleans a value that was decoded before.
-pub(crate) fn walk_value(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
+/// Checks and cleans a value that was decoded before: an object, or its metadata.
+pub(crate) fn walk_value(mut value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
+    // Sets of owned fields stay as they are, and are half of many an object: they are spared the walk, which builds everything anew.
+    let pointer = if type_.field("managedFields").is_some() { "/managedFields" } else { "/metadata/managedFields" };
+    let spared: Vec<_> = owned_sets(&mut value, pointer).map(std::mem::take).collect();
+    let (mut value, findings) = walk_whole(value, type_, dialect);
+    owned_sets(&mut value, pointer).zip(spared).for_each(|(place, set)| *place = set);
+    (value, findings)
+}
+
+fn owned_sets<'v>(value: &'v mut Value, pointer: &str) -> impl Iterator<Item = &'v mut Map<String, Value>> {
+    items_mut(value, pointer).filter_map(|entry| entry.get_mut("fieldsV1")?.as_object_mut())
+}
+
+fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
     let mut context = Context::new(dialect, type_);
     let walked =
         Walk { context: &mut context, path: Path::ROOT, shape: &Shape::Any, root: Some(type_), objects: None }.deserialize(value);
@@ -94,7 +108,7 @@ pub(crate) fn walk_value(value: Value, type_: &'static Type, dialect: Dialect) -
 }
 
 /// The same for what a patch has made of an object that was checked and cleaned when it was stored: what is as it was is spared the
-/// walk, which builds everything anew. Most patches change a status or a label.
+/// walk too. Most patches change a status or a label.
 pub(crate) fn walk_changes(mut value: Value, before: &Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
     let unchanged = take_unchanged(&mut value, before);
     let unchanged_metadata = value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));

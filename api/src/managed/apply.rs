@@ -1,6 +1,6 @@
 //! Server-side apply: a configuration says which fields its manager wants, and the object follows.
 
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 use super::{
     Owned, Versions, Writer,
@@ -51,19 +51,18 @@ pub fn apply(
     check_configuration(owned, application)?;
     let mut entries = live.map(entries::of_stored).unwrap_or_default();
     versions::reconcile(versions, &mut entries);
-    let mut base = live.cloned().unwrap_or_else(|| Value::Object(serde_json::Map::new()));
-    meta::remove(&mut base, "managedFields");
-    if let (true, Some(live)) = (entries.is_empty(), live) {
-        let mut live = live.clone();
-        meta::remove(&mut live, "managedFields");
-        let all = owned.compare(&serde_json::json!({}), &live).without(application.ignored);
+    let base = live.map_or_else(|| json!({}), without_owners);
+    if entries.is_empty() && live.is_some() {
+        let all = owned.compare(&json!({}), &base).without(application.ignored);
         let fields = all.into_changed().difference(nobodys());
         let before = Writer { manager: BEFORE, ..application.writer };
         entries.push(before.entry(Operation::Update, fields));
     }
-    let mut result = run(owned, versions, &base, entries.clone(), application, application.force);
+    // kubectl alone has a second try.
+    let again = (application.writer.manager == KUBECTL).then(|| entries.clone());
+    let mut result = run(owned, versions, &base, entries, application, application.force);
     if let Err(conflicts) = &mut result
-        && application.writer.manager == KUBECTL
+        && let Some(entries) = again
         && let Some(own) = live.and_then(|live| last_applied::unchanged(owned, live, application.writer.api_version))
     {
         conflicts.retain_mut(|conflict| {
@@ -80,6 +79,17 @@ pub fn apply(
     }
     entries::set(&mut object, entries);
     Ok(object)
+}
+
+/// A copy of an object without `managedFields`, which are half of it.
+fn without_owners(object: &Value) -> Value {
+    let all_but = |object: &Value, left_out: &str| -> Map<String, Value> {
+        let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
+        kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+    };
+    let mut copy = all_but(object, "metadata");
+    copy.extend(object.get("metadata").map(|metadata| ("metadata".to_owned(), all_but(metadata, "managedFields").into())));
+    copy.into()
 }
 
 fn check_configuration(owned: &Owned<'_>, application: &Application<'_>) -> Result<(), Status> {
@@ -130,6 +140,8 @@ fn run(
     let last = entries.iter().position(|entry| entry.is_of(&own)).map(|index| entries.remove(index));
     entries.push(own.clone());
     let object = match &last {
+        // Most who apply name the same fields each time: nothing is to be removed, and finding that out takes longer than all else.
+        Some(last) if last.api_version == own.api_version && last.fields.is_within(&own.fields) => merged,
         Some(last) if is_of_one_version(last, &entries, &own.api_version) => prune(owned, merged, &entries, &last.fields),
         // What was applied in a version that is none any more cannot be found.
         Some(last) => versions::prune(versions, &merged, &entries, last, &own.api_version).unwrap_or(merged),

@@ -199,7 +199,8 @@ pub fn merge(node: Node<'_>, live: Option<&Value>, config: Option<&Value>) -> Op
 }
 
 fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Option<&Map<String, Value>>) -> Value {
-    let mut merged = live.cloned().unwrap_or_default();
+    let untouched = live.into_iter().flatten().filter(|(name, _)| config.is_none_or(|config| !config.contains_key(*name)));
+    let mut merged: Map<String, Value> = untouched.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in config.into_iter().flatten() {
         let member = node.member(name).unwrap_or(Node::ANY);
         if let Some(value) = merge(member, live.and_then(|live| live.get(name)), Some(value)) {

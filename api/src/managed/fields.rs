@@ -158,15 +158,15 @@ impl FieldSet {
         tree::meets(&self.0, &other.0)
     }
 
-    /// The set with those named fields whose parts it has: `is_named` tells a type's fields from a map's keys.
-    pub(super) fn with_named(&self, is_named: &mut dyn FnMut(&[String]) -> bool) -> Self {
-        Self(tree::name_all(&self.0, &mut Vec::new(), is_named))
+    /// The set with those named fields whose parts it has. From a place in a schema `step` tells whether an element is a type's
+    /// field and no map's key, and where it leads.
+    pub(super) fn with_named<P: Copy>(&self, root: P, step: &impl Fn(P, &str) -> (bool, P)) -> Self {
+        Self(tree::name_all(&self.0, root, step))
     }
 
-    /// The set with those elements as wholes that have parts in it and are one value: `is_whole` says which are.
-    pub(super) fn with_wholes(mut self, is_whole: &mut dyn FnMut(&[String]) -> bool) -> Self {
-        tree::close(&mut self.0, &mut Vec::new(), is_whole);
-        self
+    /// Makes those elements wholes that have parts in it and are one value: `step` tells which are, and where they lead.
+    pub(super) fn close_wholes<P: Copy>(&mut self, root: P, step: &impl Fn(P, &str) -> (bool, P)) {
+        tree::close(&mut self.0, root, step);
     }
 
     /// Every field as its path, in the order of messages: first those of a level, then what lies below.

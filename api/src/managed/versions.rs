@@ -49,10 +49,7 @@ pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
         return;
     }
     for entry in entries {
-        let fields = &entry.fields;
-        if let Some(fields) = in_version(versions, &entry.api_version, |owned| walk::with_wholes(owned.node, fields.clone())) {
-            entry.fields = fields;
-        }
+        versions.with_schema(&entry.api_version, &mut |owned| walk::close_wholes(owned.node, &mut entry.fields));
     }
 }
 

@@ -84,33 +84,34 @@ fn remove_item(list: &dyn ListShape, item: Value, fields: &FieldSet) -> Option<V
     (!gone).then(|| remove(list.item(), item, &below))
 }
 
-/// The node to which elements of a set lead.
-fn node_at<'s>(node: Node<'s>, path: &[String]) -> Option<Node<'s>> {
-    path.iter().try_fold(node, |node, element| match element.strip_prefix("f:") {
+/// The node to which an element of a set leads.
+fn node_below<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
+    match element.strip_prefix("f:") {
         Some(name) => node.member(name),
         None => node.granular_list().map(ListShape::item),
-    })
+    }
 }
 
 /// The set with every declared field whose parts it has.
 #[must_use]
 pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
-    set.with_named(&mut |path| {
-        let Some((last, parents)) = path.split_last() else { return false };
-        node_at(node, parents).zip(last.strip_prefix("f:")).is_some_and(|(node, name)| node.is_field(name))
-    })
+    let is_field = |node: Option<Node<'_>>, element: &str| {
+        node.zip(element.strip_prefix("f:")).is_some_and(|(node, name)| node.is_field(name))
+    };
+    set.with_named(Some(node), &|node, element| (is_field(node, element), node.and_then(|node| node_below(node, element))))
 }
 
-/// A set from the time of an earlier schema: of what has become one value since, no parts are owned but the whole.
-#[must_use]
-pub fn with_wholes(node: Node<'_>, set: FieldSet) -> FieldSet {
-    set.with_wholes(&mut |path| {
-        node_at(node, path).is_some_and(|node| match node.kind {
-            Kind::List(_) => node.granular_list().is_none(),
-            Kind::Object(_) => node.atomic,
-            Kind::Scalar(_) | Kind::Any => false,
-        })
-    })
+/// Brings a set from the time of an earlier schema to this one: of what has become one value since, no parts are owned but the whole.
+pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
+    let is_whole = |node: Node<'_>| match node.kind {
+        Kind::List(_) => node.granular_list().is_none(),
+        Kind::Object(_) => node.atomic,
+        Kind::Scalar(_) | Kind::Any => false,
+    };
+    set.close_wholes(Some(node), &|node, element| {
+        let below = node.and_then(|node| node_below(node, element));
+        (below.is_some_and(is_whole), below)
+    });
 }
 
 /// Mistakes in an applied configuration: what its type does not have, and items that cannot be told apart.

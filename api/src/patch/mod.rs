@@ -16,7 +16,7 @@ mod strategic;
 
 use serde_json::Value;
 
-use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_changes, walk_value};
+use crate::decode::{Dialect, FieldValidation, go_syntax_error, strict_error, walk_changes};
 use crate::field::FieldError;
 use crate::managed;
 use crate::schema::Type;
@@ -116,8 +116,8 @@ pub fn apply(
 ///
 /// # Errors
 /// A value of the wrong form, such as a malformed quantity.
-pub fn clean(object: Value, type_: &'static Type, config: &Value) -> Result<Value, Status> {
-    let (object, findings) = walk_value(object, type_, Dialect::Converter);
+pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: &Value) -> Result<Value, Status> {
+    let (object, findings) = walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
     match findings.error {
         Some(error) => Err(managed::refuse_result(config, &error)),
         None => Ok(object),

@@ -114,7 +114,7 @@ impl Applied {
             Some(resource) => managed::apply(&owned, &BuiltIn(resource), live, &application(&self.config))?,
             None => managed::apply(&owned, &OneVersion(&owned), live, &application(&self.config))?,
         };
-        patch::clean(object, type_, &self.config)
+        patch::clean(object, live, type_, &self.config)
     }
 }
 

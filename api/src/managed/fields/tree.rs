@@ -110,33 +110,21 @@ pub(super) fn meets(set: &Map<String, Value>, other: &Map<String, Value>) -> boo
     })
 }
 
-pub(super) fn name_all(
-    set: &Map<String, Value>,
-    path: &mut Vec<String>,
-    is_named: &mut dyn FnMut(&[String]) -> bool,
-) -> Map<String, Value> {
-    let mut all = Map::new();
-    for (element, ours) in below(set) {
-        path.push(element.clone());
-        let member = is_member(ours) || element.starts_with("f:") && is_named(path);
-        if let Some(kept) = assemble(member, name_all(ours, path, is_named)) {
-            all.insert(element.clone(), kept);
-        }
-        path.pop();
-    }
-    all
+pub(super) fn name_all<P: Copy>(set: &Map<String, Value>, place: P, step: &impl Fn(P, &str) -> (bool, P)) -> Map<String, Value> {
+    let named = below(set).filter_map(|(element, ours)| {
+        let (is_named, inner) = step(place, element);
+        Some((element.clone(), assemble(is_member(ours) || is_named, name_all(ours, inner, step))?))
+    });
+    named.collect()
 }
 
-pub(super) fn close(set: &mut Map<String, Value>, path: &mut Vec<String>, is_whole: &mut dyn FnMut(&[String]) -> bool) {
+pub(super) fn close<P: Copy>(set: &mut Map<String, Value>, place: P, step: &impl Fn(P, &str) -> (bool, P)) {
     for (element, value) in set.iter_mut() {
         let Some(parts) = value.as_object_mut().filter(|parts| !parts.is_empty()) else { continue };
-        path.push(element.clone());
-        if is_whole(path) {
-            parts.clear();
-        } else {
-            close(parts, path, is_whole);
+        match step(place, element) {
+            (true, _) => parts.clear(),
+            (false, inner) => close(parts, inner, step),
         }
-        path.pop();
     }
 }
 

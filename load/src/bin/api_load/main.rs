@@ -1,7 +1,7 @@
 //! Load on any Kubernetes API server: `api_load KUBECONFIG CLIENTS SECONDS [WORK ...]`.
 //!
-//! WORK is `create`, `get`, `patch`, `list`, `gzip` (a list that is compressed), `table` (one for a person), `metadata` (one of
-//! metadata alone) or `watch`: on ConfigMaps, with `pod-` before it on pods, with `custom-` on custom resources; without any, all.
+//! WORK is `create`, `get`, `patch`, `apply`, `list`, `gzip` (a list that is compressed), `table` (one for a person), `metadata`
+//! (one of metadata alone) or `watch`: on ConfigMaps, with `pod-` before it on pods, with `custom-` on custom resources; without any, all.
 //! Objects of one KB lie in a namespace of their own, which is deleted at the end. Reads and patches meet 500 objects made
 //! beforehand; `watch` opens 200 watches and writes 500 objects past them. One line a piece of work: how many a second, and the
 //! median and 99th percentile of the time that one took.

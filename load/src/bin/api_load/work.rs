@@ -28,7 +28,12 @@ const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
 /// What can be done to objects, in the order in which it is done.
-pub const WORKS: [&str; 8] = ["create", "get", "patch", "list", "gzip", "table", "metadata", "watch"];
+pub const WORKS: [&str; 9] = ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
+
+/// One of the objects that reads and patches meet; clients seldom meet at the same one.
+fn name_of_some(worker: usize, number: usize) -> String {
+    subject::name("present", 0, (worker * 31 + number) % OBJECTS)
+}
 
 /// Work on the objects of one kind in a namespace.
 pub struct Run {
@@ -61,6 +66,7 @@ impl Run {
                 }
                 "get" => self.measure(work, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,
                 "patch" => self.measure(work, Self::patch).await?,
+                "apply" => self.measure(work, Self::apply).await?,
                 "list" => self.measure(work, |run, _, _| run.list()).await?,
                 "gzip" => self.measure(work, |run, _, _| Request { is_compressed: true, ..run.list() }).await?,
                 "table" => self.measure(work, |run, _, _| Request { accept: TABLE, ..run.list() }).await?,
@@ -76,7 +82,7 @@ impl Run {
     }
 
     fn path_of_some(&self, worker: usize, number: usize) -> String {
-        self.path(&subject::name("present", 0, (worker * 31 + number) % OBJECTS))
+        self.path(&name_of_some(worker, number))
     }
 
     fn read(&self, path: String) -> Request {
@@ -94,6 +100,15 @@ impl Run {
     fn patch(&self, worker: usize, number: usize) -> Request {
         let (part, media, patch) = self.subject.patch(&format!("{worker}-{number}"));
         Request { method: "PATCH", media, body: patch.into(), ..self.read(self.path_of_some(worker, number) + part) }
+    }
+
+    fn apply(&self, worker: usize, number: usize) -> Request {
+        let (key, name) = (self.subject.key(), name_of_some(worker, number));
+        let (version, kind, annotations) = (key.api_version(), key.kind, format!(r#"{{"applied":"{worker}-{number}"}}"#));
+        let body =
+            format!(r#"{{"apiVersion":"{version}","kind":"{kind}","metadata":{{"name":"{name}","annotations":{annotations}}}}}"#);
+        let path = self.path(&name) + "?fieldManager=load&force=true";
+        Request { method: "PATCH", media: "application/apply-patch+yaml", body: body.into(), ..self.read(path) }
     }
 
     /// Creates [`OBJECTS`] with a label, one after the other.
