@@ -216,3 +216,39 @@ fn refuse(conflicts: &[Entry]) -> Status {
     status.details = Some(StatusDetails { causes, ..StatusDetails::default() });
     status
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use proptest::{collection::btree_map, option, prelude::*};
+
+    use super::*;
+    use crate::schema;
+
+    fn any_pod() -> impl Strategy<Value = Value> {
+        let container = (option::of("[ab]"), btree_map("[xy]", "[12]", 0..3), btree_map("cpu|memory", "[12]", 0..3));
+        (btree_map("[ab]", "[12]", 0..3), btree_map("[cde]", container, 0..3)).prop_map(|(labels, containers)| {
+            let containers = containers.into_iter().map(|(name, (image, variables, limits))| {
+                let env: Value = variables.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+                json!({"name": name, "image": image, "env": env, "resources": {"limits": limits}})
+            });
+            json!({"metadata": {"labels": labels}, "spec": {"containers": containers.collect::<Value>()}})
+        })
+    }
+
+    proptest! {
+        /// Which is why nobody looks for anything to remove then.
+        #[test]
+        fn who_names_all_that_it_named_before_removes_nothing(live in any_pod(), before in any_pod(), more in any_pod()) {
+            let owned = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+            let merged = |live: &Value, config: &Value| merge(owned.node, Some(live), Some(config)).unwrap();
+            let config = merged(&before, &more);
+            let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
+            let (last, own) = (collect(owned.node, &before), writer.entry(Operation::Apply, collect(owned.node, &config)));
+            if last.is_within(&own.fields) {
+                let object = merged(&merged(&live, &before), &config);
+                prop_assert_eq!(prune(&owned, object.clone(), &[own], &last), object);
+            }
+        }
+    }
+}
