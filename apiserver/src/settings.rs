@@ -10,6 +10,7 @@ use crate::{
     admission,
     auth::{
         openid::{self, Issuer},
+        token_file::TokenFile,
         token_webhook,
         user::Anonymous,
     },
@@ -60,6 +61,8 @@ pub struct Settings {
     pub issuers: Vec<Issuer>,
     /// The file that names them, if one does.
     pub issuers_file: Option<openid::ConfigurationFile>,
+    /// Users whose tokens stand in a file.
+    pub token_file: TokenFile,
     /// Who knows the tokens that nobody here knows.
     pub token_webhook: Option<token_webhook::Settings>,
     /// Where the keys of service accounts' tokens are published; below their issuer, where it is empty.
@@ -97,6 +100,7 @@ impl Default for Settings {
             compaction_interval: Duration::from_secs(300),
             issuers: Vec::new(),
             issuers_file: None,
+            token_file: TokenFile::default(),
             token_webhook: None,
             keys_uri: String::new(),
             authorities: Authorities::default(),

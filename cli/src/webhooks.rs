@@ -1,8 +1,13 @@
-//! Flags about webhooks that whoever runs a server has chosen, as kube-apiserver names them.
+//! Flags about webhooks and tokens that whoever runs a server has chosen, as kube-apiserver names them.
 
 use std::{path::PathBuf, time::Duration};
 
-use kontiki_apiserver::{audit, auth::token_webhook, outbound::kubeconfig::Server};
+use kontiki_apiserver::{
+    audit,
+    auth::{token_file::TokenFile, token_webhook},
+    outbound::kubeconfig::Server,
+    settings::Settings,
+};
 
 use crate::choices::duration;
 
@@ -10,6 +15,9 @@ use crate::choices::duration;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
+    /// Tokens of users: lines of token, name, UID and groups, with commas between them
+    #[arg(long, env = "KONTIKI_TOKEN_AUTH_FILE")]
+    pub token_auth_file: Option<PathBuf>,
     /// Webhook that knows the tokens of users: a kubeconfig that names it
     #[arg(long, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CONFIG_FILE")]
     pub authentication_token_webhook_config_file: Option<PathBuf>,
@@ -34,14 +42,20 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Who knows the tokens of users.
-    pub fn token(&self) -> Result<Option<token_webhook::Settings>, String> {
+    /// Says who knows the tokens of users.
+    pub fn settle_tokens(&self, settings: &mut Settings) -> Result<(), String> {
+        if let Some(path) = &self.token_auth_file {
+            let wrong = |why: &dyn std::fmt::Display| format!("--token-auth-file {}: {why}", path.display());
+            let text = std::fs::read(path).map_err(|error| wrong(&error))?;
+            settings.token_file = TokenFile::parse(&text).map_err(|error| wrong(&error))?;
+        }
         let server = named("authentication-token-webhook-config-file", &self.authentication_token_webhook_config_file)?;
-        Ok(server.map(|server| token_webhook::Settings {
+        settings.token_webhook = server.map(|server| token_webhook::Settings {
             server,
             version: self.authentication_token_webhook_version.clone(),
             cache_ttl: self.authentication_token_webhook_cache_ttl,
-        }))
+        });
+        Ok(())
     }
 
     /// Who gets the events of the audit log.

@@ -18,6 +18,7 @@ use super::{
     legacy::{self, LegacyClaims},
     metrics::TokenMetrics,
     openid::Issuers,
+    token_file::TokenFile,
     token_webhook::{Known, TokenWebhook},
     user::Anonymous,
     web_socket,
@@ -93,6 +94,8 @@ pub struct Authenticator {
     bootstrap_tokens: bool,
     /// How long tokens of pods are good that are renewed each hour, where that is longer.
     extended_token_life: Option<Duration>,
+    /// Users whose tokens stand in a file.
+    token_file: TokenFile,
     /// Who knows the tokens of users.
     openid: Option<Arc<Issuers>>,
     /// Who knows the tokens that nobody here knows.
@@ -116,6 +119,7 @@ impl Authenticator {
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
             extended_token_life: None,
+            token_file: TokenFile::default(),
             openid: None,
             webhook: None,
             metrics: TokenMetrics::default(),
@@ -144,6 +148,7 @@ impl Authenticator {
         if settings.audiences.is_empty() {
             self.audiences.extend_from_slice(&settings.former_issuers);
         }
+        self.token_file.clone_from(&settings.token_file);
         self.webhook = settings.token_webhook.clone().map(TokenWebhook::new);
         self
     }
@@ -217,7 +222,7 @@ impl Authenticator {
         if let Some(user) = self.bootstrap_tokens.then(|| bootstrap_token::user(self.objects(), token, now)).flatten() {
             return Ok(user.into());
         }
-        if let Some(user) = self.openid_user(token, now).await {
+        if let Some(user) = self.user_of(token, now).await {
             return user.map(Authenticated::from).map_err(|reason| {
                 tracing::debug!(reason, "refused a user's token");
                 Status::unauthorized()
@@ -236,8 +241,11 @@ impl Authenticator {
         }
     }
 
-    /// The user of a token that an issuer elsewhere has signed; `None` for a token of another kind.
-    pub async fn openid_user(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
+    /// The user of a token that stands in the file, or that an issuer elsewhere has signed; `None` for a token of another kind.
+    pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
+        if let Some(user) = self.token_file.user(token) {
+            return Some(Ok(user.clone()));
+        }
         for issuer in self.openid.as_ref()?.now().iter() {
             if let Some(user) = issuer.user(token, now).await {
                 return Some(user);

@@ -23,6 +23,7 @@ mod public_key;
 pub mod reviews;
 pub mod signer;
 pub mod signing_request;
+pub mod token_file;
 pub mod token_request;
 pub mod token_secrets;
 pub mod token_tracking;

@@ -45,7 +45,7 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
     let audiences = if asked.is_empty() { authenticator.audiences() } else { &asked };
     // Users' tokens are meant for this server.
     let own = audiences.iter().filter(|audience| authenticator.audiences().contains(audience)).collect::<Vec<_>>();
-    if let Some(user) = authenticator.openid_user(token, now).await {
+    if let Some(user) = authenticator.user_of(token, now).await {
         return Ok(match user {
             Ok(user) if !own.is_empty() => json!({"authenticated": true, "user": user, "audiences": own}),
             Ok(_) => json!({"user": {}, "error": "token audiences do not match"}),

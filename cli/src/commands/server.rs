@@ -215,7 +215,7 @@ async fn serve(arguments: Arguments, flags: BTreeMap<String, String>, service_ne
     let users = arguments.openid.clone().users(&plan.issuer).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
     (plan.settings.issuers, plan.settings.issuers_file) = (users.issuers, users.file);
     plan.settings.anonymous = users.anonymous.unwrap_or(Anonymous::Everywhere);
-    plan.settings.token_webhook = arguments.webhooks.token().map_err(anyhow::Error::msg)?;
+    arguments.webhooks.settle_tokens(&mut plan.settings).map_err(anyhow::Error::msg)?;
     plan.settings.authorities = arguments.authorization.after_own_rules().map_err(anyhow::Error::msg)?;
     for settled in [arguments.admission.clone().settle(&mut plan.settings), arguments.choices.clone().settle(&mut plan.settings)]
     {

@@ -253,3 +253,20 @@ async fn a_front_proxy_names_users_and_nobody_else_does() {
     authenticator.clear_headers(&mut headers);
     assert!(headers.is_empty());
 }
+
+#[tokio::test]
+async fn a_token_of_the_file_is_good_for_this_server_alone() {
+    let token_file = TokenFile::parse(b"secret,ann,1,admins").unwrap();
+    let (authenticator, now) = (authenticator(&[]).with(&Settings { token_file, ..Settings::default() }), Timestamp::UNIX_EPOCH);
+    let user =
+        async |token| authenticator.authenticate(&Peer::default(), "/api", &bearer(token), now).await.map(|found| found.user);
+    let ann = user("secret").await.unwrap();
+    assert!(ann.name == "ann" && ann.is_in("admins"));
+    assert_eq!(user("secrets").await.unwrap_err().code, 401);
+    for (audiences, is_good) in [(json!([]), true), (json!(["elsewhere"]), false)] {
+        let review = json!({"spec": {"token": "secret", "audiences": audiences}});
+        let answer =
+            reviews::answer(&authenticator, &kontiki_api::registry::reviews::TOKEN_REVIEWS, &ann, review, now).await.unwrap();
+        assert_eq!(answer["status"]["user"]["username"] == "ann", is_good, "{answer}");
+    }
+}

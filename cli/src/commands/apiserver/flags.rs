@@ -131,7 +131,7 @@ const USERS: &[Flag] = &[
     ),
     flag("service-account-signing-endpoint", Text, "", Honoured, "Socket of a program that signs them instead"),
     flag("enable-bootstrap-token-auth", Bool, "false", Honoured, "Let nodes join with tokens in Secrets of kube-system"),
-    flag("token-auth-file", Text, "", Refused("users have certificates"), "Tokens of users"),
+    flag("token-auth-file", Text, "", Honoured, "Tokens of users: lines of token, name, UID and groups"),
     flag("authentication-config", Text, "", Honoured, "Issuers of users' tokens, and where who has none is let in"),
     flag("oidc-issuer-url", Text, "", Honoured, "OpenID Connect: issuer"),
     flag("oidc-client-id", Text, "", Honoured, "OpenID Connect: client"),

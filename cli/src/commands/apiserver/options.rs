@@ -280,6 +280,7 @@ impl Reader<'_> {
     fn webhooks(&self) -> webhooks::Arguments {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         webhooks::Arguments {
+            token_auth_file: self.file("token-auth-file"),
             authentication_token_webhook_config_file: self.file("authentication-token-webhook-config-file"),
             authentication_token_webhook_version: text("authentication-token-webhook-version"),
             authentication_token_webhook_cache_ttl: self.settings.duration("authentication-token-webhook-cache-ttl"),
@@ -346,11 +347,9 @@ impl Reader<'_> {
             disable_admission_plugins: self.settings.list("disable-admission-plugins"),
             admission_control_config_file: self.file("admission-control-config-file"),
         };
-        let webhooks = self.webhooks();
-        choices.token_webhook = webhooks.token().unwrap_or_else(|mistake| {
+        if let Err(mistake) = self.webhooks().settle_tokens(&mut choices) {
             self.wrong(mistake);
-            None
-        });
+        }
         let settled = [admission.settle(&mut choices), self.limits().map_or(Ok(()), |limits| limits.settle(&mut choices))];
         self.mistakes.extend(settled.into_iter().filter_map(Result::err).flatten());
         choices
