@@ -39,6 +39,12 @@ async fn main() -> Result<()> {
     let [kubeconfig, clients, seconds, wanted @ ..] = arguments.as_slice() else {
         anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[pod-|custom-]{} ...]", WORKS.join("|"));
     };
+    let is_known = |word: &str| {
+        Subject::ALL.iter().filter_map(|subject| word.strip_prefix(subject.prefix())).any(|work| WORKS.contains(&work))
+    };
+    if let Some(unknown) = wanted.iter().find(|word| !is_known(word)) {
+        anyhow::bail!("{unknown} is no work; there are {}, also with pod- or custom- before them", WORKS.join(", "));
+    }
     let config = configuration(kubeconfig)?;
     let (clients, duration) = (clients.parse().context("CLIENTS")?, Duration::from_secs(seconds.parse().context("SECONDS")?));
     let admin = Client::https(config.clone(), "load")?;
