@@ -81,7 +81,7 @@ pub fn apply(
     Ok(object)
 }
 
-/// A copy of an object without `managedFields`, which are half of it.
+/// A copy of an object without `managedFields`, which may be half of it.
 fn without_owners(object: &Value) -> Value {
     let all_but = |object: &Value, left_out: &str| -> Map<String, Value> {
         let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);

@@ -234,7 +234,7 @@ impl Encoded {
         parts.decode(&self.bytes).unwrap_or(Value::Null)
     }
 
-    /// Decodes all that it says but who owns its fields, which takes as long as the rest: for whoever only looks at it.
+    /// Decodes all that it says but who owns its fields, a tree of many small maps: for whoever only looks at it.
     #[must_use]
     pub fn value_without_owners(&self) -> Value {
         self.parts(Parts::AllBut("metadata.managedFields"))

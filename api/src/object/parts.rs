@@ -1,7 +1,7 @@
 //! Objects of which only some parts are decoded.
 //!
 //! In: an object's JSON, and which of its fields and of theirs are wanted. Out: the object with these alone. The rest is seen to be
-//! JSON and no more, which takes a fifth of the time: of a pod, half is who owns its fields, and selectors want nine short texts.
+//! JSON and no more, for which nothing is allocated: of a whole pod, selectors want nine short texts.
 
 use std::{borrow::Cow, fmt};
 

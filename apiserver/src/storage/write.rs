@@ -1,7 +1,7 @@
 //! Writes: one optimistic transaction each, repeated from a fresh read while somebody was faster.
 //!
 //! No decoded object waits for the store. Its hundreds of small pieces would leave the processor's caches meanwhile, and come back
-//! one by one to be freed and used again: that was a fifth of a write.
+//! one by one to be freed and used again.
 
 use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
