@@ -54,6 +54,11 @@ impl Progress {
         self.asked.get_or_insert(current);
     }
 
+    /// Whether the client waits for an answer.
+    pub(super) fn is_asked(&self) -> bool {
+        self.asked.is_some()
+    }
+
     /// The answer, once there is one. `current` is the store's revision: a watch that begins later has nothing to
     /// hear until then.
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {

@@ -1,7 +1,8 @@
 //! Watch: many watches over one stream, all fed by the stream's task.
 //!
 //! In come requests and the store's revision, out go responses, many in a piece. Watches that want the same and have come as
-//! far are told the same: it is read and encoded once, and only what names the watch is each one's own.
+//! far are told the same: it is read and encoded once, and only what names the watch is each one's own. A watch for which there
+//! was nothing is parked until one of its keys changes, and a stream whose watches are all parked hears of no write.
 //! Invariant: one task says everything, so an answer about all watches stands in the right place among their events.
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use crate::kv::Kv;
 use crate::limits::{WATCH_QUEUE_MAX, WATCHES_PER_STREAM_MAX};
 use crate::metrics::served::Counted;
 use crate::service::Handle;
+use crate::watch::parking::Parked;
 use crate::watch::{History, Position};
 
 /// A stream that requires a leader ends after so many election timeouts without one.
@@ -85,12 +87,14 @@ impl WatchServer {
         let session = Session {
             services,
             shown,
+            parked: Parked::new(handle.core.state.parking.clone()),
             handle,
             _counted: counted,
             outgoing,
             watches: BTreeMap::new(),
             progress: Progress::default(),
             next: 0,
+            note: None,
         };
         tokio::spawn(session.run(requests, leader));
         Ok(reply::Stream::response(receiver))
@@ -153,9 +157,15 @@ struct Session {
     handle: Handle,
     _counted: Counted,
     outgoing: Outgoing,
+    /// Those that read each revision.
     watches: BTreeMap<i64, Watching>,
+    /// All others.
+    parked: Parked<Watching>,
     progress: Progress,
     next: i64,
+    /// No watch is to be told earlier how far it has come because it has heard nothing for long: clients take that for a sign of
+    /// life, where nobody writes too.
+    note: Option<Instant>,
 }
 
 impl Session {
@@ -164,8 +174,8 @@ impl Session {
         let mut lost = std::pin::pin!(leader.lost());
         let mut may_ask = true;
         loop {
-            let next = self.watches.values().map(|watch| watch.position.next).min().unwrap_or(i64::MAX);
-            let note = self.next_note();
+            let next = self.watches.values().map(|watch| watch.position.next).min();
+            let note = self.note;
             let said = tokio::select! {
                 request = requests.message(), if may_ask => match request {
                     Ok(Some(request)) => self.answer(request).await,
@@ -183,7 +193,11 @@ impl Session {
                 },
                 () = self.outgoing.closed() => return,
                 error = &mut lost => return self.outgoing.fail(error.into()).await,
-                current = at_least(&mut revision, next) => match current {
+                () = self.parked.stirred() => {
+                    let current = self.unpark();
+                    self.feed(current).await
+                }
+                current = at_least(&mut revision, next.unwrap_or_default()), if next.is_some() => match current {
                     Some(current) => self.feed(current).await,
                     // The member has stopped.
                     None => return,
@@ -232,7 +246,10 @@ impl Session {
         let counted = Counted::new(&self.handle.served().watches);
         let pace = if position.follows() { &self.outgoing.following } else { &self.handle.served().slow_watches };
         let (pace, last_told) = (Counted::new(pace), Instant::now());
-        self.watches.insert(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_told });
+        if notify {
+            self.note.get_or_insert(last_told + self.handle.core.options.watch_progress_interval);
+        }
+        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_told });
         let created = self.response(id, current);
         self.outgoing.say(&pb::WatchResponse { created: true, ..created }).await
     }
@@ -251,13 +268,37 @@ impl Session {
         if !range_end.is_empty() && range_end != *b"\0".as_slice() && key >= range_end {
             return Some("mvcc: watcher range is empty".to_owned());
         }
-        let taken = create.watch_id != 0 && self.watches.contains_key(&create.watch_id);
-        (taken || self.watches.len() >= WATCHES_PER_STREAM_MAX)
+        let taken = create.watch_id != 0 && self.has(create.watch_id);
+        (taken || self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX)
             .then(|| "mvcc: duplicate watch ID provided on the WatchStream".to_owned())
     }
 
+    fn has(&self, id: i64) -> bool {
+        self.watches.contains_key(&id) || self.parked.contains(id)
+    }
+
+    /// Parks a watch, if it has heard all that there is for it; else it reads on.
+    fn park(&mut self, id: i64, watch: Watching) {
+        let (state, position) = (&self.handle.core.state, &watch.position);
+        let (range, heard, follows) = (position.range().clone(), position.next - 1, position.follows());
+        if let Err(watch) = self.parked.park(id, range, watch, |range, last| follows && state.is_unchanged(range, heard, last)) {
+            self.watches.insert(id, watch);
+        }
+    }
+
+    /// Lets those read on whose keys have changed. Returns a revision up to which those that stay parked have nothing to hear.
+    fn unpark(&mut self) -> i64 {
+        let current = self.handle.revision();
+        for (id, mut watch, revision) in self.parked.take_woken() {
+            watch.position.next = watch.position.next.max(revision);
+            self.progress.reach(id, watch.position.next - 1);
+            self.watches.insert(id, watch);
+        }
+        current
+    }
+
     fn free_id(&mut self) -> i64 {
-        while self.watches.contains_key(&self.next) {
+        while self.has(self.next) {
             self.next += 1;
         }
         let id = self.next;
@@ -266,7 +307,7 @@ impl Session {
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Gone> {
-        if self.watches.remove(&id).is_none() {
+        if self.watches.remove(&id).or_else(|| self.parked.remove(id)).is_none() {
             return Ok(());
         }
         self.progress.end(id);
@@ -280,7 +321,7 @@ impl Session {
         let state = self.handle.core.state.clone();
         // Where the watches before this one were, and what they were told.
         let mut told: Option<(Position, Told)> = None;
-        let mut ended = Vec::new();
+        let (mut ended, mut idle) = (Vec::new(), Vec::new());
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.position.next <= current) {
             let told = match &mut told {
                 Some((before, told)) if *before == watch.position => told,
@@ -302,7 +343,9 @@ impl Session {
             }
             watch.position.clone_from(&told.position);
             let revision = watch.position.next - 1;
-            if !told.is_empty() {
+            if told.is_empty() {
+                idle.push(*id);
+            } else {
                 let head = pb::WatchResponse { header: Some(state.header(revision)), watch_id: *id, ..Default::default() };
                 fail_points::pass(Moment::BeforeWatchResponse).await;
                 self.outgoing.tell(head, told, watch.fragment).await?;
@@ -316,36 +359,46 @@ impl Session {
             self.watches.remove(&id);
             self.progress.end(id);
         }
+        for id in idle {
+            if let Some(watch) = self.watches.remove(&id) {
+                self.park(id, watch);
+            }
+        }
         self.tell_progress().await
     }
 
     /// Answers whoever asked how far all watches have come, once they have come far enough.
     async fn tell_progress(&mut self) -> Result<(), Gone> {
-        match self.progress.answer(self.handle.revision()) {
+        if !self.progress.is_asked() {
+            return Ok(());
+        }
+        let current = self.unpark();
+        self.parked.iter_mut().for_each(|(id, _)| self.progress.reach(*id, current));
+        match self.progress.answer(current) {
             Some(revision) => self.outgoing.say(&self.response(ALL, revision)).await,
             None => Ok(()),
         }
     }
 
-    /// When a watch is to be told how far it has come, because it has heard nothing for long: clients take that for a sign of
-    /// life, where nobody writes too.
-    fn next_note(&self) -> Option<Instant> {
-        let last_told = self.watches.values().filter(|watch| watch.notify).map(|watch| watch.last_told).min()?;
-        Some(last_told + self.handle.core.options.watch_progress_interval)
-    }
-
+    /// Tells those watches how far they have come that want that and have heard nothing for long.
     async fn notify(&mut self) -> Result<(), Gone> {
         let (now, interval) = (Instant::now(), self.handle.core.options.watch_progress_interval);
-        let current = self.handle.revision();
-        for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.notify && watch.last_told + interval <= now) {
-            watch.last_told = now;
-            // Whoever waits for a revision to come is told of those that there are.
-            let revision = current.min(watch.position.next - 1);
-            if revision > 0 {
-                let header = Some(self.handle.header(revision));
-                self.outgoing.say(&pb::WatchResponse { header, watch_id: *id, ..Default::default() }).await?;
-                self.progress.tell(*id, revision);
+        let current = self.unpark();
+        // Whoever waits for a revision to come is told of those that there are.
+        let reading = self.watches.iter_mut().map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
+        let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
+        let (mut due, mut note) = (Vec::new(), None);
+        for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
+            if watch.last_told + interval <= now {
+                watch.last_told = now;
+                due.extend((revision > 0).then_some((id, revision)));
             }
+            note = note.into_iter().chain([watch.last_told + interval]).min();
+        }
+        self.note = note;
+        for (id, revision) in due {
+            self.outgoing.say(&self.response(id, revision)).await?;
+            self.progress.tell(id, revision);
         }
         Ok(())
     }

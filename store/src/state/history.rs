@@ -35,7 +35,7 @@ struct Kept {
 
 impl Recent {
     /// Adds changes in order.
-    pub fn extend(&mut self, changes: Vec<Change>) {
+    pub fn extend(&mut self, changes: impl IntoIterator<Item = Arc<Change>>) {
         for change in changes {
             // What is looked for is found by its distance from the first.
             if self.changes.back().is_some_and(|last| last.change.revision + 1 != change.revision) {
@@ -51,7 +51,7 @@ impl Recent {
                 bytes += size(event) - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
             }
             self.bytes += bytes;
-            self.changes.push_back(Kept { change: Arc::new(change), bytes });
+            self.changes.push_back(Kept { change, bytes });
         }
         while self.bytes > RECENT_EVENTS_BYTES_MAX
             && let Some(oldest) = self.changes.pop_front()
@@ -116,7 +116,8 @@ impl Recent {
     }
 }
 
-fn keys_of(change: &Change) -> impl DoubleEndedIterator<Item = &KeyValue> {
+/// The versions that a change has made.
+pub(super) fn keys_of(change: &Change) -> impl DoubleEndedIterator<Item = &KeyValue> {
     change.events.iter().filter_map(|event| event.kv.as_ref())
 }
 
@@ -203,13 +204,13 @@ mod tests {
     #[test]
     fn the_newest_version_of_a_key_is_known_while_its_change_is() {
         let mut recent = Recent::default();
-        recent.extend(vec![change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "a", 2, 0), change(5, "b", 0, 0)]);
+        recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "a", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let version = |recent: &Recent, key: &'static str| recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version));
         assert_eq!(version(&recent, "a"), Some(Some(2)));
         assert_eq!(version(&recent, "b"), Some(None), "it was removed");
         assert_eq!(version(&recent, "c"), None, "the database knows");
         assert_eq!(recent.newest(&"a".into(), 3), None, "it has changed since");
-        recent.extend(vec![change(6, "c", 1, RECENT_EVENTS_BYTES_MAX - 400)]);
+        recent.extend([change(6, "c", 1, RECENT_EVENTS_BYTES_MAX - 400)].map(Arc::new));
         assert_eq!(version(&recent, "a"), None, "forgotten");
         assert_eq!(recent.newest(&"c".into(), 6).map(|kv| kv.map(|kv| kv.version)), Some(Some(1)));
     }
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn what_lies_before_a_gap_is_forgotten() {
         let mut recent = Recent::default();
-        recent.extend(vec![change(2, "a", 1, 0), change(1000, "a", 2, 0)]);
+        recent.extend([change(2, "a", 1, 0), change(1000, "a", 2, 0)].map(Arc::new));
         let all = KeyRange::new(&"a".into(), &"b".into());
         assert_eq!(recent.events(&all, 1000, 1000).unwrap().events.len(), 1);
         assert!(recent.events(&all, 2, 1000).is_none(), "the database knows");
@@ -229,7 +230,7 @@ mod tests {
         let range = KeyRange::new(&"b".into(), &"c".into());
         assert!(recent.is_unchanged(&range, 7, 7), "nothing has happened");
         assert!(!recent.is_unchanged(&range, 7, 8), "nobody knows");
-        recent.extend(vec![change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "c", 2, 0), change(5, "b", 0, 0)]);
+        recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "c", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let unchanged = |after, to| recent.is_unchanged(&range, after, to);
         assert!(unchanged(1, 2) && unchanged(3, 4) && unchanged(5, 5));
         assert!(!unchanged(1, 3) && !unchanged(2, 3) && !unchanged(4, 5), "it has changed");
@@ -244,10 +245,10 @@ mod tests {
         for version in 1..=VERSIONS as i64 {
             let mut change = change(version, "a", version, RECENT_EVENTS_BYTES_MAX / VERSIONS - 1024);
             change.events[0].prev_kv = before.replace(change.events[0].kv.clone().unwrap());
-            recent.extend(vec![change]);
+            recent.extend([change].map(Arc::new));
         }
         assert_eq!(recent.changes.len(), VERSIONS);
-        recent.extend(vec![change(VERSIONS as i64 + 1, "b", 1, RECENT_EVENTS_BYTES_MAX - 1024)]);
+        recent.extend([change(VERSIONS as i64 + 1, "b", 1, RECENT_EVENTS_BYTES_MAX - 1024)].map(Arc::new));
         assert_eq!((recent.changes.len(), recent.newest.len()), (1, 1), "the others went for it");
         assert!(recent.bytes < RECENT_EVENTS_BYTES_MAX);
     }

@@ -28,6 +28,7 @@ use crate::error::Error;
 use crate::metrics::changes::Changes;
 use crate::mvcc::range::KeyRange;
 use crate::raft::types::{Entry, LogId, StoredMembership};
+use crate::watch::parking::Parking;
 use crate::watch::{Batch, History, Lost};
 
 /// Who answers: goes into every response's header.
@@ -51,6 +52,8 @@ pub struct State {
     /// What each call asks for; never held for longer than a look.
     pub(super) known: RwLock<Known>,
     recent: RwLock<Recent>,
+    /// Watches that wait for their keys.
+    pub(crate) parking: Arc<Parking>,
     /// Long answers that several get.
     pub(super) answers: Answers,
     revision: watch::Sender<i64>,
@@ -119,6 +122,7 @@ impl State {
             applied: watch::Sender::new(applied),
             announced: AtomicI64::new(memory.revision),
             term: AtomicU64::new(0),
+            parking: Arc::new(Parking::new(memory.revision)),
             tokens,
             database: RwLock::new(Arc::new(database)),
             known: RwLock::new(Known::of(&memory, identity.member_id)),
@@ -172,7 +176,10 @@ impl State {
             self.tokens.remember(user, token, std::time::Instant::now());
         }
         self.count(&applied.changes);
-        self.recent.write().extend(applied.changes);
+        let changes: Vec<_> = applied.changes.into_iter().map(Arc::new).collect();
+        // Who is parked from now on finds there what he was not told.
+        self.recent.write().extend(changes.iter().cloned());
+        self.parking.tell(changes.iter().map(|change| (change.revision, history::keys_of(change).map(|kv| &kv.key))), revision);
         self.revision.send_if_modified(|current| {
             *current = revision;
             false
@@ -189,6 +196,7 @@ impl State {
     /// to do is shorter.
     pub fn announce(&self) {
         self.revision.send_if_modified(|revision| self.announced.swap(*revision, Ordering::Relaxed) != *revision);
+        self.parking.announce();
         self.applied.send_modify(|_| {});
     }
 
@@ -213,7 +221,7 @@ impl State {
     }
 
     /// Whether nothing of an interval has changed after one revision and up to another, as far as is known.
-    pub(super) fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
+    pub(crate) fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
         after >= to || self.recent.read().is_unchanged(range, after, to)
     }
 

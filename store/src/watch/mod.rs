@@ -5,6 +5,9 @@
 //! reads later, from disk if it must, and holds up nobody.
 //! Invariant: events arrive in revision order, none lost or repeated, a revision never split.
 
+pub mod parking;
+mod ranges;
+
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -126,6 +129,12 @@ impl Position {
     #[must_use]
     pub fn follows(&self) -> bool {
         self.follows
+    }
+
+    /// The keys that it wants.
+    #[must_use]
+    pub fn range(&self) -> &KeyRange {
+        &self.range
     }
 
     /// Reads on, as far as `current`: wanted events, if there are any.

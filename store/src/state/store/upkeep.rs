@@ -122,11 +122,41 @@ impl State {
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
             *current = memory;
             self.recent.write().clear();
+            self.parking.skip_to(revision);
             self.revision.send_replace(revision);
+            self.parking.announce();
             replaced
         };
         replaced.replaced();
         self.applied.send_replace(index);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures::FutureExt;
+    use kontiki_proto::etcdserverpb as pb;
+    use kontiki_proto::kontiki::store::v1::proposal::Operation;
+
+    use crate::mvcc::range::KeyRange;
+    use crate::state::tests::Real;
+    use crate::watch::parking::Parked;
+
+    #[test]
+    fn a_parked_watch_looks_through_what_a_snapshot_brings() {
+        let (mut sender, mut receiver) = (Real::new(), Real::new());
+        let put = |key: &'static str| Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() });
+        sender.apply(&[put("other"), put("watched"), put("other")]);
+        receiver.apply(&[put("other")]);
+        let state = receiver.state.clone().unwrap();
+        let mut parked = Parked::new(state.parking.clone());
+        parked.park(7, KeyRange::new(&"watched".into(), &"".into()), (), |_, _| true).unwrap();
+        let checkpoint = state.outgoing();
+        sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
+        state.install(checkpoint.path()).unwrap();
+        assert!(parked.stirred().now_or_never().is_some());
+        assert_eq!(parked.take_woken(), [(7, (), 3)]);
     }
 }

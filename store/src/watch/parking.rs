@@ -1,0 +1,231 @@
+//! Watches of keys that nobody writes are parked: a write looks up those that want it, and costs nothing for all the others.
+//!
+//! In: the keys that watches wait for, and every change in the order of revisions. Out: who has to read on, and from where.
+//! Invariant: a parked watch has nothing to hear up to the last revision that was told, or it is among the woken of its stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::ranges::{Place, Ranges};
+use crate::mvcc::range::KeyRange;
+
+/// The parked watches of a member.
+pub struct Parking(Mutex<Inner>);
+
+struct Inner {
+    /// The last revision that was told.
+    revision: i64,
+    /// Each by its stream and its name there.
+    watches: Ranges<(Arc<Woken>, i64)>,
+    /// Streams that have not heard yet that some of theirs were woken.
+    unaware: Vec<Arc<Woken>>,
+}
+
+/// The watches of a stream that have to read on: name, and the revision at which there may be something for it.
+#[derive(Default)]
+struct Woken {
+    watches: Mutex<Vec<(i64, i64)>>,
+    told: Notify,
+}
+
+impl Inner {
+    fn wake(&mut self, watches: Vec<(Arc<Woken>, i64)>, revision: i64) {
+        for (woken, id) in watches {
+            woken.watches.lock().push((id, revision));
+            if !self.unaware.last().is_some_and(|last| Arc::ptr_eq(last, &woken)) {
+                self.unaware.push(woken);
+            }
+        }
+    }
+
+    /// Goes on to a revision. Where some before it were not told anything may have happened.
+    fn pass_to(&mut self, revision: i64) {
+        if revision != self.revision {
+            let all = self.watches.take_all();
+            self.wake(all, self.revision + 1);
+            self.revision = revision;
+        }
+    }
+}
+
+impl Parking {
+    /// Nobody is parked, and this is the last revision.
+    #[must_use]
+    pub fn new(revision: i64) -> Self {
+        Self(Mutex::new(Inner { revision, watches: Ranges::default(), unaware: Vec::new() }))
+    }
+
+    /// Tells which keys revisions have changed, and which is the last one then; before anybody may read that one.
+    pub fn tell<'a>(&self, changes: impl IntoIterator<Item = (i64, impl IntoIterator<Item = &'a Bytes>)>, last: i64) {
+        let mut inner = self.0.lock();
+        for (revision, keys) in changes {
+            if inner.watches.is_empty() {
+                break;
+            }
+            inner.pass_to(revision - 1);
+            for key in keys {
+                let wanting = inner.watches.take_containing(key);
+                inner.wake(wanting, revision);
+            }
+            inner.revision = revision;
+        }
+        inner.pass_to(last);
+    }
+
+    /// The state is another one, of this revision: every watch has to look for itself.
+    pub fn skip_to(&self, revision: i64) {
+        self.0.lock().pass_to(revision);
+    }
+
+    /// Lets streams know of what was told.
+    pub fn announce(&self) {
+        let unaware = std::mem::take(&mut self.0.lock().unaware);
+        unaware.iter().for_each(|woken| woken.told.notify_one());
+    }
+}
+
+/// The parked watches of one stream by their names, each with whatever the stream knows of it.
+pub struct Parked<T> {
+    parking: Arc<Parking>,
+    woken: Arc<Woken>,
+    watches: BTreeMap<i64, (Place, T)>,
+}
+
+impl<T> Parked<T> {
+    /// None yet.
+    #[must_use]
+    pub fn new(parking: Arc<Parking>) -> Self {
+        Self { parking, woken: Arc::default(), watches: BTreeMap::new() }
+    }
+
+    /// Parks a watch, if `has_heard_all` says that it has nothing to hear up to the revision that it is given.
+    ///
+    /// # Errors
+    /// It may have: it comes back.
+    pub fn park(
+        &mut self,
+        id: i64,
+        range: KeyRange,
+        watch: T,
+        has_heard_all: impl FnOnce(&KeyRange, i64) -> bool,
+    ) -> Result<(), T> {
+        let mut inner = self.parking.0.lock();
+        if !has_heard_all(&range, inner.revision) {
+            return Err(watch);
+        }
+        let place = inner.watches.insert(range, (Arc::clone(&self.woken), id));
+        drop(inner);
+        self.watches.insert(id, (place, watch));
+        Ok(())
+    }
+
+    /// Takes a watch out for good.
+    pub fn remove(&mut self, id: i64) -> Option<T> {
+        let (place, watch) = self.watches.remove(&id)?;
+        self.parking.0.lock().watches.remove(&place);
+        // Another one may get its name.
+        self.woken.watches.lock().retain(|(woken, _)| *woken != id);
+        Some(watch)
+    }
+
+    /// Waits until some may have been woken.
+    pub async fn stirred(&self) {
+        self.woken.told.notified().await;
+    }
+
+    /// Takes out those that were woken, each with the revision before which it has nothing to hear. All that stay have nothing to
+    /// hear up to any revision that could be read before this was called.
+    pub fn take_woken(&mut self) -> Vec<(i64, T, i64)> {
+        let woken = std::mem::take(&mut *self.woken.watches.lock());
+        woken.into_iter().filter_map(|(id, revision)| Some((id, self.watches.remove(&id)?.1, revision))).collect()
+    }
+
+    /// Whether there is one of this name.
+    #[must_use]
+    pub fn contains(&self, id: i64) -> bool {
+        self.watches.contains_key(&id)
+    }
+
+    /// How many there are.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.watches.len()
+    }
+
+    /// All of them.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&i64, &mut T)> {
+        self.watches.iter_mut().map(|(id, (_, watch))| (id, watch))
+    }
+}
+
+impl<T> Drop for Parked<T> {
+    fn drop(&mut self) {
+        let mut inner = self.parking.0.lock();
+        self.watches.values().for_each(|(place, _)| inner.watches.remove(place));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn stream(parking: &Arc<Parking>, keys: &[&'static str]) -> Parked<&'static str> {
+        let mut parked = Parked::new(Arc::clone(parking));
+        for (id, key) in (0..).zip(keys) {
+            parked.park(id, KeyRange::new(&Bytes::from(*key), &Bytes::new()), *key, |_, _| true).unwrap();
+        }
+        parked
+    }
+
+    fn tell(parking: &Parking, changes: &[(i64, &'static str)], last: i64) {
+        let changes: Vec<_> = changes.iter().map(|(revision, key)| (*revision, [Bytes::from(*key)])).collect();
+        parking.tell(changes.iter().map(|(revision, keys)| (*revision, keys)), last);
+    }
+
+    #[test]
+    fn a_write_wakes_who_wants_it_at_its_revision_and_no_other_stream() {
+        let parking = Arc::new(Parking::new(1));
+        let (mut one, mut other) = (stream(&parking, &["a", "b"]), stream(&parking, &["c"]));
+        tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
+        assert!(one.stirred().now_or_never().is_none(), "those who wrote are answered first");
+        parking.announce();
+        assert!(one.stirred().now_or_never().is_some() && other.stirred().now_or_never().is_none());
+        assert_eq!((one.take_woken(), one.count(), other.take_woken()), (vec![(1, "b", 3)], 1, vec![]));
+    }
+
+    #[test]
+    fn revisions_that_were_not_told_wake_everybody() {
+        let ways: [fn(&Parking); 3] =
+            [|parking| parking.skip_to(9), |parking| tell(parking, &[(9, "x")], 9), |parking| tell(parking, &[], 9)];
+        for skip in ways {
+            let parking = Arc::new(Parking::new(1));
+            // What happens while nobody is parked counts too.
+            tell(&parking, &[(2, "x")], 2);
+            let mut parked = stream(&parking, &["a"]);
+            tell(&parking, &[(3, "x")], 3);
+            skip(&parking);
+            assert_eq!(parked.take_woken(), [(0, "a", 4)]);
+            let range = KeyRange::new(&Bytes::from("a"), &Bytes::new());
+            assert_eq!(parked.park(0, range, "a", |_, revision| revision < 9), Err("a"));
+        }
+    }
+
+    #[test]
+    fn who_has_gone_leaves_nothing_behind() {
+        let parking = Arc::new(Parking::new(1));
+        let mut parked = stream(&parking, &["a", "b", "c"]);
+        tell(&parking, &[(2, "a")], 2);
+        assert_eq!((parked.remove(0), parked.remove(1)), (Some("a"), Some("b")));
+        parked.park(0, KeyRange::new(&Bytes::from("z"), &Bytes::new()), "z", |_, _| true).unwrap();
+        assert_eq!(parked.take_woken(), []);
+        drop(parked);
+        assert!(parking.0.lock().watches.is_empty());
+    }
+}

@@ -1,0 +1,139 @@
+//! Intervals of keys, each with a value, found by a key that they contain. Pure.
+//!
+//! An interval lies under its stem: what all of its keys begin with. Nearly all that is watched is one key or all keys with a prefix,
+//! and these are their own stems; so a search goes through the stems that a key begins with, and meets hardly any interval in vain.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use crate::mvcc::range::{KeyRange, RangeEnd};
+
+/// Where an interval was put.
+pub struct Place {
+    stem: Bytes,
+    number: u64,
+}
+
+/// The intervals.
+pub struct Ranges<T> {
+    by_stem: BTreeMap<Bytes, BTreeMap<u64, (KeyRange, T)>>,
+    count: u64,
+}
+
+impl<T> Default for Ranges<T> {
+    fn default() -> Self {
+        Self { by_stem: BTreeMap::new(), count: 0 }
+    }
+}
+
+impl<T> Ranges<T> {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.by_stem.is_empty()
+    }
+
+    /// Adds one.
+    pub fn insert(&mut self, range: KeyRange, value: T) -> Place {
+        self.count += 1;
+        let place = Place { stem: stem(&range), number: self.count };
+        self.by_stem.entry(place.stem.clone()).or_default().insert(place.number, (range, value));
+        place
+    }
+
+    /// Removes one, if it is still there.
+    pub fn remove(&mut self, place: &Place) {
+        let Some(ranges) = self.by_stem.get_mut(&place.stem) else { return };
+        ranges.remove(&place.number);
+        if ranges.is_empty() {
+            self.by_stem.remove(&place.stem);
+        }
+    }
+
+    /// Removes all; out come their values.
+    pub fn take_all(&mut self) -> Vec<T> {
+        std::mem::take(&mut self.by_stem).into_values().flat_map(BTreeMap::into_values).map(|(_, value)| value).collect()
+    }
+
+    /// Removes those that contain a key; out come their values.
+    pub fn take_containing(&mut self, key: &[u8]) -> Vec<T> {
+        let (mut taken, mut longest) = (Vec::new(), Some(key));
+        while let Some(beginning) = longest {
+            let up_to = (Bound::Unbounded, Bound::Included(beginning));
+            let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else { break };
+            let common = common_length(stem, key);
+            if common < stem.len() {
+                // Whatever stem the key begins with and comes before this one, this one begins with too.
+                longest = Some(&key[..common]);
+                continue;
+            }
+            taken.extend(ranges.extract_if(.., |_, (range, _)| range.contains(key)).map(|(_, (_, value))| value));
+            if ranges.is_empty() {
+                self.by_stem.remove(&key[..common]);
+            }
+            longest = common.checked_sub(1).map(|shorter| &key[..shorter]);
+        }
+        taken
+    }
+}
+
+fn common_length(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
+
+/// What all keys of an interval begin with.
+fn stem(range: &KeyRange) -> Bytes {
+    let start = &range.start;
+    match &range.end {
+        RangeEnd::Single => start.clone(),
+        RangeEnd::Unbounded => Bytes::new(),
+        RangeEnd::Before(end) => {
+            let common = common_length(start, end);
+            // As clients say "with this prefix": its last byte, one higher.
+            let is_next = start.get(common).and_then(|byte| byte.checked_add(1)).is_some_and(|next| end[common..] == [next]);
+            start.slice(..common + usize::from(is_next))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(prop::sample::select(vec![0, 1, 2, 254, 255]), 0..4).prop_map(Bytes::from)
+    }
+
+    #[test]
+    fn a_prefix_is_its_own_stem() {
+        assert_eq!(stem(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())), "/registry/pods/");
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_takes_the_intervals_that_contain_it(
+            intervals in prop::collection::vec((key(), key(), prop::bool::weighted(0.2)), 0..60),
+            keys in prop::collection::vec(key(), 0..20),
+        ) {
+            let (mut ranges, mut model) = (Ranges::default(), Vec::new());
+            for (number, (start, end, is_removed)) in intervals.iter().enumerate() {
+                let place = ranges.insert(KeyRange::new(start, end), number);
+                if *is_removed {
+                    ranges.remove(&place);
+                } else {
+                    model.push((KeyRange::new(start, end), number));
+                }
+            }
+            for key in keys {
+                let mut taken = ranges.take_containing(&key);
+                taken.sort_unstable();
+                let expected = model.extract_if(.., |(range, _)| range.contains(&key)).map(|(_, number)| number);
+                prop_assert_eq!(taken, expected.collect::<Vec<_>>());
+            }
+            prop_assert_eq!((ranges.is_empty(), ranges.take_all().len()), (model.is_empty(), model.len()));
+        }
+    }
+}
