@@ -1,6 +1,6 @@
 //! What plugins look up. Who owns the fields of these objects is left out.
 
-use std::{ops::Bound, sync::Arc};
+use std::sync::Arc;
 
 use kontiki_api::{registry, resources::ResourceKey, status::Status};
 use serde_json::Value;
@@ -43,10 +43,11 @@ pub fn list(server: &ApiServer, key: &ResourceKey, namespace: &str) -> Vec<Value
 pub fn listed(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
     let Some(resource) = registry::of(key) else { return Vec::new() };
     let Some(cache) = storage.caches.of(resource) else { return Vec::new() };
-    let prefix = keys::collection(resource, namespace);
-    let snapshot = cache.snapshot();
-    let objects = snapshot
-        .range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded))
-        .take_while(|(own, _)| own.starts_with(&prefix));
-    objects.map(|(_, object)| object.encoded.value_without_owners()).collect()
+    cache.snapshot().under(&keys::collection(resource, namespace)).map(|object| object.encoded.value_without_owners()).collect()
+}
+
+/// All objects of a kind of which there are few, in the order of their names: decoded once, not for each request.
+pub fn few(server: &ApiServer, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
+    let cache = registry::of(key).and_then(|resource| server.storage.caches.of(resource));
+    cache.map(|cache| cache.values()).unwrap_or_default()
 }

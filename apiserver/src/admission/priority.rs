@@ -1,6 +1,8 @@
 //! `Priority`: how important a pod is, by the class that it names.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use kontiki_api::{
     kinds::scheduling::is_system,
@@ -43,19 +45,19 @@ impl Plugin for Priority {
         }
         let name = text(object, "/spec/priorityClassName").to_owned();
         let class = if name.is_empty() {
-            global_default(lookup::list(server, &PRIORITY_CLASSES, ""))
+            global_default(&lookup::few(server, &PRIORITY_CLASSES))
         } else {
             let missing = || request.forbidden(format!("no PriorityClass with name {name} was found"));
-            Some(lookup::find(server, &PRIORITY_CLASSES, "", &name).await?.ok_or_else(missing)?)
+            Some(Arc::new(lookup::find(server, &PRIORITY_CLASSES, "", &name).await?.ok_or_else(missing)?))
         };
-        prioritize(object, class.as_ref()).map_err(|why| request.forbidden(why))
+        prioritize(object, class.as_deref()).map_err(|why| request.forbidden(why))
     }
 
     async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         if !request.is(&PRIORITY_CLASSES) || request.operation == Operation::Delete || object["globalDefault"] != true {
             return Ok(());
         }
-        match global_default(lookup::list(server, &PRIORITY_CLASSES, "")) {
+        match global_default(&lookup::few(server, &PRIORITY_CLASSES)) {
             Some(other) if request.operation == Operation::Create || meta::name(&other) != meta::name(object) => {
                 let name = meta::name(&other);
                 let why = format!("PriorityClass {name} is already marked as default. Only one default can exist");
@@ -67,9 +69,9 @@ impl Plugin for Priority {
 }
 
 /// The class of pods that name none: of several, the least.
-fn global_default(classes: Vec<Value>) -> Option<Value> {
-    let defaults = classes.into_iter().filter(|class| class["globalDefault"] == true);
-    defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0))
+fn global_default(classes: &[Arc<Value>]) -> Option<Arc<Value>> {
+    let defaults = classes.iter().filter(|class| class["globalDefault"] == true);
+    defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0)).cloned()
 }
 
 /// What was decided at creation stays where an update leaves it out.
@@ -125,7 +127,7 @@ mod tests {
     fn of_several_defaults_the_least_counts_and_an_update_keeps_what_was_decided() {
         let class =
             |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default});
-        let found = global_default(vec![class("a", 5, true), class("b", 3, true), class("c", 1, false)]);
+        let found = global_default(&[class("a", 5, true), class("b", 3, true), class("c", 1, false)].map(Arc::new));
         assert_eq!(found.map(|class| meta::name(&class).to_owned()).as_deref(), Some("b"));
         let mut pod = json!({"spec": {}});
         keep(&mut pod, &json!({"spec": {"priority": 3, "preemptionPolicy": "Never"}}));

@@ -165,3 +165,21 @@ async fn who_is_not_known_is_recorded_too() {
     let told = json!({"metadata": {}, "message": "Authentication failed, attempted: bearer", "code": 401});
     assert_eq!((&event["responseStatus"], &event["user"]), (&told, &json!({})));
 }
+
+#[tokio::test]
+async fn a_webhook_is_told_by_its_place_among_all_also_those_of_other_kinds() {
+    let log = recorded().await;
+    let hook = |plural: &str| {
+        let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [plural]}]);
+        json!({"name": format!("{plural}.example.com"), "rules": rules, "failurePolicy": "Ignore", "sideEffects": "None",
+            "admissionReviewVersions": ["v1"], "clientConfig": {"service": {"namespace": "default", "name": "missing"}}})
+    };
+    for (name, hooks) in [("a", json!([hook("pods")])), ("b", json!([hook("secrets"), hook("configmaps")]))] {
+        let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+        log.ask(&UserInfo::apiserver(), Method::POST, path, &json!({"metadata": {"name": name}, "webhooks": hooks})).await;
+    }
+    log.handle.server().storage.catch_up().await.unwrap();
+    log.ask(&master(), Method::POST, "/api/v1/namespaces/default/configmaps", &json!({"metadata": {"name": "m"}})).await;
+    let noted = &log.events(1).await[0]["annotations"];
+    assert_eq!(noted["failed-open.mutation.webhook.admission.k8s.io/round_0_index_2"], "configmaps.example.com", "{noted}");
+}

@@ -11,15 +11,17 @@ use std::{
     },
 };
 
+use kontiki_api::{registry::Resource, selector::FieldSelector};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::{object::CachedObject, resource::Change};
+use crate::storage::keys;
 
 /// A position that no window has.
 const LOST: u64 = u64::MAX;
 
-/// What a watcher watches: more than it selects, never less.
+/// What a watcher watches, or a list looks at: more than it selects, never less.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Interest {
     /// Every object.
@@ -33,6 +35,22 @@ pub enum Interest {
 }
 
 impl Interest {
+    /// The narrowest set of objects that indexes know and that has all that a request selects.
+    #[must_use]
+    pub fn of(resource: &Resource, namespace: &str, fields: &FieldSelector) -> Self {
+        let whole = namespace.is_empty();
+        if let Some(name) = fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced) {
+            return Self::Object(keys::object(resource, namespace, name));
+        }
+        let selectable = resource.stored().strategy.selectable_fields().iter().enumerate();
+        let field = selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
+        match field {
+            Some((index, value)) => Self::Field(index, value.to_owned()),
+            None if whole => Self::Everything,
+            None => Self::Namespace(keys::collection(resource, namespace)),
+        }
+    }
+
     /// Whether an event about these states of an object is of interest.
     pub(super) fn wants(&self, change: &Change) -> bool {
         let (new, old) = change.states();

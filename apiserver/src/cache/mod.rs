@@ -15,11 +15,14 @@ mod news;
 mod object;
 mod pages;
 mod resource;
+mod snapshot;
 mod versions;
 
 pub use feed::{Caches, start};
 pub use interest::Interest;
 pub use news::News;
 pub use object::{CachedObject, ReadError, decode_object};
-pub use resource::{Change, Event, ResourceCache, Snapshot, Subscription, Window, WindowError};
+pub use pages::Rest;
+pub use resource::{Change, Event, ResourceCache, Subscription, Window, WindowError};
+pub use snapshot::Snapshot;
 pub use versions::Versions;

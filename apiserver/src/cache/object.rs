@@ -138,7 +138,7 @@ impl CachedObject {
     /// Whether selectors select it.
     #[must_use]
     pub fn selected(&self, resource: &Resource, labels: &LabelSelector, fields: &FieldSelector) -> bool {
-        if let Some(served) = resource.strategy.custom().filter(|_| !fields.terms.is_empty()) {
+        if let Some(served) = resource.strategy.custom().filter(|_| fields.looks_inside()) {
             return self.selected_custom(&served, labels, fields);
         }
         let value_of = |path: &str| match path {

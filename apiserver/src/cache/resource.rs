@@ -7,7 +7,6 @@ use std::{
     time::Instant,
 };
 
-use imbl::OrdMap;
 use kontiki_api::registry::Resource;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
@@ -17,16 +16,14 @@ use super::{
     decoded::Decoded,
     interest::{Interest, Interests, Queue},
     object::CachedObject,
-    pages::Pages,
+    pages::{Pages, Rest},
+    snapshot::Snapshot,
 };
 
 /// Most events that a window holds.
 const WINDOW_EVENTS_MAX: usize = 4096;
 /// Most bytes of objects that a window keeps alive.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-
-/// Objects by their keys at one moment; a copy shares everything with the cache.
-pub type Snapshot = OrdMap<Arc<str>, Arc<CachedObject>>;
 
 /// What happened to an object.
 #[derive(Clone, Debug)]
@@ -157,7 +154,8 @@ impl ResourceCache {
     #[must_use]
     pub fn new(resource: &'static Resource, prefix: String) -> Self {
         let (interests, pages, closed) = (Interests::default(), Mutex::default(), Mutex::default());
-        Self { resource, prefix, closed, state: RwLock::default(), interests, pages, decoded: Decoded::default() }
+        let state = RwLock::new(State { objects: Snapshot::of(resource), ..State::default() });
+        Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
     }
 
     /// When the watches that begin now have to end.
@@ -181,8 +179,12 @@ impl ResourceCache {
 
     /// Begins anew with what the store holds at `revision`.
     pub(super) fn reset(&self, objects: Vec<CachedObject>, unreadable: BTreeMap<Arc<str>, String>, revision: i64) {
+        let mut snapshot = Snapshot::of(self.resource);
+        for object in objects {
+            snapshot.insert(&Arc::new(object));
+        }
         let mut state = self.state.write();
-        state.objects = objects.into_iter().map(|object| (Arc::clone(&object.key), Arc::new(object))).collect();
+        state.objects = snapshot;
         state.unreadable = unreadable;
         self.lose_window(&mut state, revision);
     }
@@ -224,7 +226,7 @@ impl ResourceCache {
         let object = Arc::new(object);
         let mut state = self.state.write();
         state.unreadable.remove(&object.key);
-        let before = state.objects.insert(Arc::clone(&object.key), Arc::clone(&object));
+        let before = state.objects.insert(&object);
         let revision = object.revision;
         self.push(&mut state, Event { revision, change: Change::Put(object, before) });
     }
@@ -351,9 +353,15 @@ impl ResourceCache {
         self.pages.lock().of(revision, Instant::now())
     }
 
-    /// Keeps a snapshot for a while, because a list in pages will come back to it.
-    pub fn keep(&self, revision: i64, snapshot: &Snapshot) {
-        self.pages.lock().keep(revision, snapshot, Instant::now());
+    /// Keeps a snapshot for a while, because a list in pages will come back to it; and how much of it is left, if that was counted.
+    pub fn keep(&self, revision: i64, snapshot: &Snapshot, counted: Option<(Rest, usize)>) {
+        self.pages.lock().keep(revision, snapshot, counted, Instant::now());
+    }
+
+    /// How many objects are left of a list in pages, if the page before has said so.
+    #[must_use]
+    pub fn counted(&self, revision: i64, rest: &Rest) -> Option<usize> {
+        self.pages.lock().counted(revision, rest)
     }
 
     /// Lets snapshots go whose time is over.

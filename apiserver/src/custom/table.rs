@@ -27,6 +27,7 @@ pub struct Table {
     pub(crate) changes: (u64, i64),
     definitions: BTreeMap<String, Known>,
     by_path: HashMap<String, &'static Resource>,
+    revisions: HashMap<&'static str, Vec<i64>>,
     /// Served resources, in the order of discovery.
     pub resources: Vec<&'static Resource>,
 }
@@ -55,8 +56,13 @@ impl CustomResources {
     /// The served resource of a kind.
     #[must_use]
     pub fn find_kind(&self, api_version: &str, kind: &str) -> Option<&'static Resource> {
-        let is_it = |resource: &&&Resource| resource.key.kind == kind && resource.key.api_version() == api_version;
-        self.table.read().resources.iter().find(is_it).copied()
+        let (group, version) = api_version.split_once('/')?;
+        self.table
+            .read()
+            .of_group(group)
+            .iter()
+            .find(|resource| resource.key.kind == kind && resource.key.version == version)
+            .copied()
     }
 
     /// A served resource.
@@ -86,6 +92,9 @@ impl CustomResources {
                 let key = resource.key;
                 table.by_path.insert(path(key.group, key.version, key.plural), resource);
                 table.resources.push(resource);
+            }
+            if let Some(served) = known.resources.first() {
+                table.revisions.entry(served.key.group).or_default().push(known.revision);
             }
             table.definitions.insert(name, known);
         }
@@ -131,6 +140,20 @@ impl Table {
 
     /// The served versions of a resource, itself among them.
     pub fn versions_of<'a>(&'a self, resource: &'a Resource) -> impl Iterator<Item = &'static Resource> + 'a {
-        self.resources.iter().filter(|other| other.prefix == resource.prefix).copied()
+        self.of_group(resource.key.group).iter().filter(|other| other.prefix == resource.prefix).copied()
+    }
+
+    /// The served resources of a group.
+    #[must_use]
+    pub fn of_group(&self, group: &str) -> &[&'static Resource] {
+        let first = self.resources.partition_point(|resource| resource.key.group < group);
+        let from = &self.resources[first..];
+        &from[..from.partition_point(|resource| resource.key.group == group)]
+    }
+
+    /// Revisions of the definitions of a group: they differ whenever something else is said of it.
+    #[must_use]
+    pub fn revisions_of(&self, group: &str) -> &[i64] {
+        self.revisions.get(group).map_or(&[], Vec::as_slice)
     }
 }

@@ -1,6 +1,6 @@
 //! From the name of a Service to addresses that serve it.
 
-use std::{net::SocketAddr, ops::Bound};
+use std::net::SocketAddr;
 
 use kontiki_api::{
     registry,
@@ -69,14 +69,9 @@ pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
     else {
         return Vec::new();
     };
-    let prefix = keys::collection(resource, namespace);
     let snapshot = cache.snapshot();
-    let own = snapshot
-        .range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded))
-        .take_while(|(key, _)| key.starts_with(&prefix));
-    own.filter(|(_, slice)| slice.header.labels.get(SERVICE_NAME_LABEL) == Some(service))
-        .map(|(_, slice)| slice.encoded.value())
-        .collect()
+    let own = snapshot.under(&keys::collection(resource, namespace));
+    own.filter(|slice| slice.header.labels.get(SERVICE_NAME_LABEL) == Some(service)).map(|slice| slice.encoded.value()).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Which policies apply to a request, under which bindings, with which parameters.
 
-use std::{ops, sync::Arc};
+use std::sync::Arc;
 
 use kontiki_api::{
     object::meta,
@@ -11,10 +11,10 @@ use kontiki_api::{
 use serde_json::Value;
 
 use crate::{
-    admission::Request,
+    admission::{Request, lookup},
     service::ApiServer,
     storage::keys,
-    webhook::{matching, namespace_of, versions},
+    webhook::matching::Matcher,
 };
 
 /// A policy under a binding, ready to be evaluated.
@@ -49,11 +49,6 @@ impl Bound {
     }
 }
 
-fn all(server: &ApiServer, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
-    let cache = registry::of(key).and_then(|resource| server.storage.caches.of(resource));
-    cache.map(|cache| cache.values()).unwrap_or_default()
-}
-
 /// Everything that applies, in the order of the policies' names.
 pub fn select(
     server: &ApiServer,
@@ -62,22 +57,17 @@ pub fn select(
     object: &Value,
     old: &Value,
 ) -> Vec<Bound> {
-    let bindings = all(server, bindings);
+    let bindings = lookup::few(server, bindings);
     if bindings.is_empty() {
         return Vec::new();
     }
-    let namespace = namespace_of(server, request);
-    let versions = versions(server, request.resource);
+    let matcher = Matcher::new(server, request);
     let mut bound = Vec::new();
-    for policy in all(server, policies).iter() {
+    for policy in lookup::few(server, policies).iter() {
+        let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };
         let name = meta::name(policy);
-        let own = bindings.iter().filter(|binding| binding["spec"]["policyName"] == name);
-        let constraints = &policy["spec"]["matchConstraints"];
-        let Some(matched) = matches(constraints, request, &versions, object, old, namespace.as_ref()) else { continue };
-        for binding in own {
-            let resources = &binding["spec"]["matchResources"];
-            let narrowed = resources.is_null() || narrows(resources, request, &versions, object, old, namespace.as_ref());
-            if narrowed {
+        for binding in bindings.iter().filter(|binding| binding["spec"]["policyName"] == name) {
+            if narrows(&matcher, &binding["spec"]["matchResources"], object, old) {
                 let parameters = parameters(server, policy, binding, request);
                 bound.push(Bound { policy: Arc::clone(policy), binding: Arc::clone(binding), matched, parameters });
             }
@@ -87,39 +77,21 @@ pub fn select(
 }
 
 /// The resource as which `MatchResources` matches a request.
-fn matches(
-    constraints: &Value,
-    request: &Request<'_>,
-    versions: &[&'static Resource],
-    object: &Value,
-    old: &Value,
-    namespace: Option<&Value>,
-) -> Option<&'static Resource> {
-    let selected = matching::namespace_matches(&constraints["namespaceSelector"], request, object, old, namespace)
-        && matching::object_matches(&constraints["objectSelector"], object, old);
-    let equivalent = constraints["matchPolicy"] != "Exact";
-    if !selected || matching::matched_resource(&constraints["excludeResourceRules"], request, versions, equivalent).is_some() {
-        return None;
-    }
-    matching::matched_resource(&constraints["resourceRules"], request, versions, equivalent)
+fn matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> Option<&'static Resource> {
+    matcher.resource(&resources["resourceRules"], resources).filter(|_| lets_in(matcher, resources, object, old))
 }
 
 /// As [`matches`] for a binding, which without rules of its own matches all that the policy does.
-fn narrows(
-    resources: &Value,
-    request: &Request<'_>,
-    versions: &[&'static Resource],
-    object: &Value,
-    old: &Value,
-    namespace: Option<&Value>,
-) -> bool {
+fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     if resources["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty()) {
-        return matches(resources, request, versions, object, old, namespace).is_some();
+        return matches(matcher, resources, object, old).is_some();
     }
-    let equivalent = resources["matchPolicy"] != "Exact";
-    matching::namespace_matches(&resources["namespaceSelector"], request, object, old, namespace)
-        && matching::object_matches(&resources["objectSelector"], object, old)
-        && matching::matched_resource(&resources["excludeResourceRules"], request, versions, equivalent).is_none()
+    lets_in(matcher, resources, object, old)
+}
+
+/// Whether neither a selector nor an exclusion of `MatchResources` keeps a request out.
+fn lets_in(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
+    matcher.is_selected_by(resources, object, old) && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
 }
 
 /// The parameters that a binding refers to.
@@ -130,10 +102,7 @@ fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Req
     }
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
     let (api_version, kind) = (text(kind, "apiVersion"), text(kind, "kind"));
-    let custom = || {
-        let table = server.storage.caches.custom.table();
-        table.resources.iter().find(|resource| resource.key.api_version() == api_version && resource.key.kind == kind).copied()
-    };
+    let custom = || server.storage.caches.custom.find_kind(&api_version, &kind);
     let resource = registry::find_kind(&api_version, &kind).or_else(custom);
     let resource = resource.ok_or_else(|| {
         format!("failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
@@ -154,11 +123,9 @@ fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Req
     let name = text(reference, "name");
     let found: Vec<Value> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
-        let prefix = keys::collection(resource, &namespace);
         let snapshot = cache.snapshot();
-        let from = snapshot.range::<_, str>((ops::Bound::Included(prefix.as_str()), ops::Bound::Unbounded));
-        let own = from.take_while(|(key, _)| key.starts_with(&prefix));
-        own.filter(|(_, object)| selector.matches(&object.header.labels)).map(|(_, object)| object.encoded.value()).collect()
+        let own = snapshot.under(&keys::collection(resource, &namespace));
+        own.filter(|object| selector.matches(&object.header.labels)).map(|object| object.encoded.value()).collect()
     } else {
         cache.get(&keys::object(resource, &namespace, &name)).map(|object| object.encoded.value()).into_iter().collect()
     };

@@ -1,6 +1,6 @@
 //! Reads: from the cache once it has caught up, from the store's history for the past.
 
-use std::{ops::Bound, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kontiki_api::{
@@ -13,7 +13,7 @@ use kontiki_store::error::Error as StoreError;
 
 use super::{Storage, continue_token, keys, store_failure};
 use crate::{
-    cache::{CachedObject, ReadError, ResourceCache, Snapshot, decode_object},
+    cache::{CachedObject, Interest, ReadError, ResourceCache, Rest, Snapshot, decode_object},
     metrics::store::timed,
 };
 
@@ -47,6 +47,12 @@ pub struct ListOptions {
     pub continue_token: String,
     /// At which version.
     pub version: VersionMatch,
+}
+
+impl ListOptions {
+    fn selects_all(&self) -> bool {
+        self.labels.is_empty() && self.fields.terms.is_empty()
+    }
 }
 
 /// One page of a list.
@@ -208,30 +214,20 @@ impl Storage {
         snapshot: &Snapshot,
         revision: i64,
     ) -> Page {
-        let end = range_end_text(prefix);
-        let mut page = Page { revision, ..Page::default() };
-        let range = (Bound::Included(start), Bound::Excluded(end.as_str()));
-        let unselected = options.labels.is_empty() && options.fields.terms.is_empty();
-        let mut more = 0;
-        for (_, object) in snapshot.range::<_, str>(range) {
-            if !unselected && !object.selected(resource, &options.labels, &options.fields) {
-                continue;
-            }
-            if options.limit > 0 && page.objects.len() == options.limit {
-                more += 1;
-                if !unselected {
-                    break;
-                }
-            } else {
-                page.objects.push(Arc::clone(object));
-            }
-        }
-        if more > 0 {
-            if let Some(cache) = self.caches.of(resource) {
-                cache.keep(revision, snapshot);
-            }
-            page.finish(prefix, unselected.then_some(more));
-        }
+        let interest = Interest::of(resource, &options.namespace, &options.fields);
+        let is_selected =
+            |object: &&Arc<CachedObject>| options.selects_all() || object.selected(resource, &options.labels, &options.fields);
+        let mut selected = snapshot.candidates(&interest, prefix, start).filter(is_selected).peekable();
+        let limit = if options.limit == 0 { usize::MAX } else { options.limit };
+        let mut page = Page { objects: selected.by_ref().take(limit).cloned().collect(), revision, ..Page::default() };
+        let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else { return page };
+        let rest = |start: &str| Rest { prefix: prefix.to_owned(), start: start.to_owned() };
+        let remaining = options.selects_all().then(|| {
+            let counted = if start == cache.prefix { Some(snapshot.len()) } else { cache.counted(revision, &rest(start)) };
+            counted.map_or_else(|| selected.count(), |counted| counted.saturating_sub(limit))
+        });
+        cache.keep(revision, snapshot, page.next_key().map(|next| rest(&next)).zip(remaining));
+        page.finish(prefix, remaining);
         page
     }
 
@@ -244,7 +240,7 @@ impl Storage {
         start: &str,
         revision: i64,
     ) -> Result<Page, Status> {
-        let unselected = options.labels.is_empty() && options.fields.terms.is_empty();
+        let unselected = options.selects_all();
         let mut page = Page { revision, ..Page::default() };
         let mut from = start.to_owned();
         loop {
@@ -308,15 +304,16 @@ fn history_failure(error: &StoreError, options: &ListOptions, prefix: &str, from
 }
 
 impl Page {
+    /// The least key after that of its last object.
+    fn next_key(&self) -> Option<String> {
+        self.objects.last().map(|last| format!("{}\0", last.key))
+    }
+
     /// Says that there is more after the page's last object.
     fn finish(&mut self, prefix: &str, remaining: Option<usize>) {
-        if let Some(last) = self.objects.last() {
-            self.continue_token = continue_token::encode(prefix, &format!("{}\0", last.key), Some(self.revision));
+        if let Some(next) = self.next_key() {
+            self.continue_token = continue_token::encode(prefix, &next, Some(self.revision));
             self.remaining = remaining;
         }
     }
-}
-
-fn range_end_text(prefix: &str) -> String {
-    String::from_utf8_lossy(&keys::range_end(prefix)).into_owned()
 }

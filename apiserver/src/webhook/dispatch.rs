@@ -11,15 +11,21 @@ use kontiki_api::{
     managed,
     object::meta,
     patch::{self, JsonPatchError},
-    registry::{self, Resource},
-    resources::{MUTATING_WEBHOOK_CONFIGURATIONS, NAMESPACES, ResourceKey, VALIDATING_WEBHOOK_CONFIGURATIONS},
+    registry::Resource,
+    resources::{MUTATING_WEBHOOK_CONFIGURATIONS, ResourceKey, VALIDATING_WEBHOOK_CONFIGURATIONS},
     status::Status,
 };
 use serde_json::Value;
 
-use super::{annotations::Place, authorizer::Rights, conditions, matching, review};
+use super::{
+    annotations::Place,
+    authorizer::Rights,
+    conditions,
+    matching::{self, Matcher, namespace_of},
+    review,
+};
 use crate::{
-    admission::{Operation, Plugin, Request},
+    admission::{Operation, Plugin, Request, lookup},
     metrics::admission::{Phase, observe_webhook},
     outbound::{self, Target},
     service::ApiServer,
@@ -34,10 +40,15 @@ pub struct MutatingAdmissionWebhook;
 /// Webhooks that may refuse one.
 pub struct ValidatingAdmissionWebhook;
 
-/// One webhook of a configuration.
+/// One webhook of a configuration, whose rules match a request.
 struct Webhook {
     configuration: Arc<Value>,
+    /// Its place in the configuration.
     index: usize,
+    /// Its place among the webhooks of all configurations.
+    position: usize,
+    /// The resource as which it wants to see the request.
+    matched: &'static Resource,
 }
 
 impl Webhook {
@@ -60,39 +71,6 @@ impl Webhook {
     fn deadline(&self) -> Duration {
         Duration::from_secs(self.hook()["timeoutSeconds"].as_u64().unwrap_or(DEADLINE_SECONDS))
     }
-}
-
-/// The webhooks of all configurations, in the order of their names.
-fn webhooks(server: &ApiServer, key: &ResourceKey) -> Vec<Webhook> {
-    let Some(cache) = registry::of(key).and_then(|resource| server.storage.caches.of(resource)) else { return Vec::new() };
-    let of = |configuration: &Arc<Value>| {
-        let (configuration, count) = (Arc::clone(configuration), configuration["webhooks"].as_array().map_or(0, Vec::len));
-        (0..count).map(move |index| Webhook { configuration: Arc::clone(&configuration), index })
-    };
-    cache.values().iter().flat_map(of).collect()
-}
-
-/// The other served versions of a resource: what matches one of them matches this one too.
-#[must_use]
-pub fn versions(server: &ApiServer, resource: &'static Resource) -> Vec<&'static Resource> {
-    if resource.strategy.custom().is_some() {
-        return server.storage.caches.custom.table().versions_of(resource).collect();
-    }
-    registry::all().iter().filter(|other| other.prefix == resource.prefix && other.is_stored()).collect()
-}
-
-/// The namespace of a request, without what is of no use to expressions.
-#[must_use]
-pub fn namespace_of(server: &ApiServer, request: &Request<'_>) -> Option<Value> {
-    if request.namespace.is_empty() || request.resource.key == NAMESPACES {
-        return None;
-    }
-    let object = server.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()?;
-    let mut namespace = object.encoded.value();
-    for field in ["managedFields", "ownerReferences"] {
-        meta::remove(&mut namespace, field);
-    }
-    Some(namespace)
 }
 
 /// The object of a request as another version of its kind shows it. Custom resources are admitted in the version of the request,
@@ -128,8 +106,9 @@ pub async fn from_version(server: &ApiServer, own: &'static Resource, shown: &Re
 struct Dispatch<'a> {
     server: &'a ApiServer,
     request: &'a Request<'a>,
-    versions: Vec<&'static Resource>,
-    namespace: Option<Value>,
+    matcher: Matcher<'a>,
+    /// In the order of their configurations' names.
+    webhooks: Vec<Webhook>,
     rights: Arc<Rights>,
 }
 
@@ -142,46 +121,47 @@ enum Failure {
 }
 
 impl<'a> Dispatch<'a> {
-    fn new(server: &'a ApiServer, request: &'a Request<'a>) -> Self {
-        let (versions, namespace) = (versions(server, request.resource), namespace_of(server, request));
-        Self { server, request, versions, namespace, rights: Rights::of(server) }
+    /// With the webhooks of a kind of configurations; `None` where the rules of none match.
+    fn new(server: &'a ApiServer, request: &'a Request<'a>, key: &ResourceKey) -> Option<Self> {
+        let configurations = lookup::few(server, key);
+        if configurations.is_empty() {
+            return None;
+        }
+        let matcher = Matcher::new(server, request);
+        let all = configurations.iter().flat_map(|configuration| {
+            let hooks = configuration["webhooks"].as_array().into_iter().flatten();
+            hooks.enumerate().map(move |(index, hook)| (configuration, index, hook))
+        });
+        let webhooks = all.enumerate().filter_map(|(position, (configuration, index, hook))| {
+            let matched = matcher.resource(&hook["rules"], hook)?;
+            Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
+        });
+        let webhooks: Vec<_> = webhooks.collect();
+        (!webhooks.is_empty()).then(|| Self { server, request, matcher, webhooks, rights: Rights::of(server) })
     }
 
-    /// The resource as which a webhook wants to see the request; `None` if it does not.
-    async fn matches(&self, webhook: &Webhook, object: &Value, old: &Value) -> Result<Option<&'static Resource>, Status> {
-        let hook = webhook.hook();
-        let namespace = self.namespace.as_ref();
-        if !matching::namespace_matches(&hook["namespaceSelector"], self.request, object, old, namespace)
-            || !matching::object_matches(&hook["objectSelector"], object, old)
-        {
-            return Ok(None);
+    /// Whether selectors and conditions of a webhook let it see the request.
+    async fn matches(&self, webhook: &Webhook, object: &Value, old: &Value) -> Result<bool, Status> {
+        let (hook, matched) = (webhook.hook(), webhook.matched);
+        if !self.matcher.is_selected_by(hook, object, old) {
+            return Ok(false);
         }
-        let equivalent = hook["matchPolicy"] != "Exact";
-        let Some(matched) = matching::matched_resource(&hook["rules"], self.request, &self.versions, equivalent) else {
-            return Ok(None);
-        };
         if hook["matchConditions"].as_array().is_none_or(Vec::is_empty) {
-            return Ok(Some(matched));
+            return Ok(true);
         }
         let object = in_version(self.server, self.request.resource, matched, object).await?;
         let old = in_version(self.server, self.request.resource, matched, old).await?;
-        let variables = conditions::variables(&self.rights, self.request, matched, &object, &old, namespace);
+        let namespace = namespace_of(self.server, self.request);
+        let variables = conditions::variables(&self.rights, self.request, matched, &object, &old, namespace.as_ref());
         let hold = || conditions::all_hold(&hook["matchConditions"], &variables);
         match self.rights.evaluate(self.server, hold).await {
-            Ok(holds) => Ok(holds.then_some(matched)),
-            Err(_) if webhook.ignores_failures() => Ok(None),
+            Ok(holds) => Ok(holds),
+            Err(_) if webhook.ignores_failures() => Ok(false),
             Err(error) => Err(self.request.forbidden(error)),
         }
     }
 
-    async fn call(
-        &self,
-        webhook: &Webhook,
-        matched: &'static Resource,
-        object: &Value,
-        old: &Value,
-        mutating: bool,
-    ) -> Result<review::Answer, Failure> {
+    async fn call(&self, webhook: &Webhook, object: &Value, old: &Value, mutating: bool) -> Result<review::Answer, Failure> {
         let (name, effects) = (webhook.name(), webhook.hook()["sideEffects"].as_str().unwrap_or_default());
         if self.request.dry_run && !matches!(effects, "None" | "NoneOnDryRun") {
             let message = format!("admission webhook {name:?} does not support dry run");
@@ -191,7 +171,7 @@ impl<'a> Dispatch<'a> {
             .map_err(|error| Failure::Calling(format!("could not get REST client: {error}")))?;
         let uid = uuid::Uuid::new_v4().to_string();
         let form = review::Form::of(webhook.hook());
-        let asked = review::question(form, &uid, self.request, matched, object, old);
+        let asked = review::question(form, &uid, self.request, webhook.matched, object, old);
         let left = self.request.until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
         let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
         let storage = &self.server.storage;
@@ -232,25 +212,20 @@ impl<'a> Dispatch<'a> {
 
     /// Asks one mutating webhook, if it has a say; whether it has changed the object.
     async fn mutate(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<Option<bool>, Status> {
-        let Some(matched) = self.matches(webhook, object, old).await? else { return Ok(None) };
-        let changed = self.change(webhook, place, matched, object, old).await;
+        if !self.matches(webhook, object, old).await? {
+            return Ok(None);
+        }
+        let changed = self.change(webhook, place, object, old).await;
         let mutated = changed.as_ref().is_ok_and(|changed| *changed);
         place.mutated(self.request, webhook.configuration(), webhook.name(), mutated);
         changed.map(Some)
     }
 
-    async fn change(
-        &self,
-        webhook: &Webhook,
-        place: Place,
-        matched: &'static Resource,
-        object: &mut Value,
-        old: &Value,
-    ) -> Result<bool, Status> {
-        let own = self.request.resource;
+    async fn change(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<bool, Status> {
+        let (own, matched) = (self.request.resource, webhook.matched);
         let seen = in_version(self.server, own, matched, object).await?;
         let old = in_version(self.server, own, matched, old).await?;
-        let answer = match self.call(webhook, matched, &seen, &old, true).await {
+        let answer = match self.call(webhook, &seen, &old, true).await {
             Ok(answer) => answer,
             Err(failure) => return self.judge(webhook, place, failure).map(|()| false),
         };
@@ -312,18 +287,14 @@ impl Plugin for MutatingAdmissionWebhook {
     }
 
     async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        let webhooks = webhooks(server, &MUTATING_WEBHOOK_CONFIGURATIONS);
-        if webhooks.is_empty() {
-            return Ok(());
-        }
-        let dispatch = Dispatch::new(server, request);
+        let Some(dispatch) = Dispatch::new(server, request, &MUTATING_WEBHOOK_CONFIGURATIONS) else { return Ok(()) };
         let mut hooks = request.hooks(self.name(), object);
-        for (index, webhook) in webhooks.iter().enumerate() {
+        for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
             if !hooks.has_say(&name) {
                 continue;
             }
-            let place = Place { round: hooks.round, index, mutating: true };
+            let place = Place { round: hooks.round, index: webhook.position, mutating: true };
             let Some(changed) = Box::pin(dispatch.mutate(webhook, place, object, old)).await? else { continue };
             if changed {
                 hooks.changed();
@@ -348,20 +319,16 @@ impl Plugin for ValidatingAdmissionWebhook {
     }
 
     async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let webhooks = webhooks(server, &VALIDATING_WEBHOOK_CONFIGURATIONS);
-        if webhooks.is_empty() {
-            return Ok(());
-        }
-        let dispatch = Dispatch::new(server, request);
+        let Some(dispatch) = Dispatch::new(server, request, &VALIDATING_WEBHOOK_CONFIGURATIONS) else { return Ok(()) };
         // Nobody is asked where the conditions of one cannot be judged.
         let mut asked = Vec::new();
-        for webhook in &webhooks {
-            asked.extend(dispatch.matches(webhook, object, old).await?.map(|matched| (webhook, matched)));
+        for webhook in &dispatch.webhooks {
+            asked.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
         }
-        let ask = async |(index, (webhook, matched)): (usize, (&Webhook, &'static Resource))| {
-            let object = in_version(server, request.resource, matched, object).await?;
-            let old = in_version(server, request.resource, matched, old).await?;
-            match dispatch.call(webhook, matched, &object, &old, false).await {
+        let ask = async |(index, webhook): (usize, &Webhook)| {
+            let object = in_version(server, request.resource, webhook.matched, object).await?;
+            let old = in_version(server, request.resource, webhook.matched, old).await?;
+            match dispatch.call(webhook, &object, &old, false).await {
                 Ok(_) => Ok(()),
                 Err(failure) => dispatch.judge(webhook, Place { round: 0, index, mutating: false }, failure),
             }

@@ -1,35 +1,114 @@
 //! Which rules and selectors match a request; webhooks and policies share it.
 
+use std::sync::Arc;
+
 use kontiki_api::{
     object::meta,
-    registry::Resource,
+    registry::{self, Resource},
     resources::{NAMESPACES, ResourceKey},
     selector::LabelSelector,
 };
 use serde_json::Value;
 
-use crate::admission::Request;
+use crate::{admission::Request, cache::CachedObject, service::ApiServer};
+
+/// A request with what else decides who has a say in it. Each write is held against every webhook and policy there is, and most
+/// are about other kinds: rules are looked at first, and nothing is copied or decoded for that.
+pub struct Matcher<'a> {
+    request: &'a Request<'a>,
+    /// The other served versions of its resource: what matches one of them matches this one too.
+    equivalents: Vec<&'static Resource>,
+    namespace: Option<Arc<CachedObject>>,
+}
+
+impl<'a> Matcher<'a> {
+    /// For a request, as the cache has things now.
+    #[must_use]
+    pub fn new(server: &ApiServer, request: &'a Request<'a>) -> Self {
+        let own = request.resource;
+        let mut equivalents: Vec<_> = if own.strategy.custom().is_some() {
+            server.storage.caches.custom.table().versions_of(own).collect()
+        } else {
+            registry::all().iter().filter(|other| other.prefix == own.prefix && other.is_stored()).collect()
+        };
+        equivalents.retain(|other| other.key != own.key);
+        Self { request, equivalents, namespace: cached_namespace(server, request) }
+    }
+
+    /// The resource as which some rules want to see the request: its own, or by the `matchPolicy` of whoever has them another version.
+    #[must_use]
+    pub fn resource(&self, rules: &Value, owner: &Value) -> Option<&'static Resource> {
+        let request = self.request;
+        let rules = || rules.as_array().into_iter().flatten();
+        let matches = |rule: &Value, resource: &Resource| {
+            let names = || rule["resourceNames"].as_array().filter(|names| !names.is_empty());
+            rule_matches(rule, &resource.key, request.subresource, request.operation.name())
+                && names().is_none_or(|names| names.iter().any(|name| name == request.shown_name()))
+        };
+        if rules().any(|rule| matches(rule, request.resource)) {
+            return Some(request.resource);
+        }
+        if self.equivalents.is_empty() || owner["matchPolicy"] == "Exact" {
+            return None;
+        }
+        rules().find_map(|rule| self.equivalents.iter().find(|other| matches(rule, other)).copied())
+    }
+
+    /// Whether the `namespaceSelector` and the `objectSelector` of a webhook or of `MatchResources` match.
+    #[must_use]
+    pub fn is_selected_by(&self, owner: &Value, object: &Value, old: &Value) -> bool {
+        self.namespace_matches(&owner["namespaceSelector"], object, old) && object_matches(&owner["objectSelector"], object, old)
+    }
+
+    /// Objects outside of namespaces always match, a namespace by its own labels.
+    fn namespace_matches(&self, selector: &Value, object: &Value, old: &Value) -> bool {
+        let request = self.request;
+        if selector.as_object().is_none_or(serde_json::Map::is_empty) {
+            return true;
+        }
+        if request.resource.key == NAMESPACES {
+            let own = if object.is_null() || !request.subresource.is_empty() { old } else { object };
+            return selector_matches(selector, own);
+        }
+        match &self.namespace {
+            Some(namespace) => LabelSelector::from_value(selector).matches(&namespace.header.labels),
+            None => request.namespace.is_empty() || selector_matches(selector, &Value::Null),
+        }
+    }
+}
+
+fn cached_namespace(server: &ApiServer, request: &Request<'_>) -> Option<Arc<CachedObject>> {
+    if request.namespace.is_empty() || request.resource.key == NAMESPACES {
+        return None;
+    }
+    server.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()
+}
+
+/// The namespace of a request, without what is of no use to expressions.
+#[must_use]
+pub fn namespace_of(server: &ApiServer, request: &Request<'_>) -> Option<Value> {
+    let mut namespace = cached_namespace(server, request)?.encoded.value_without_owners();
+    meta::remove(&mut namespace, "ownerReferences");
+    Some(namespace)
+}
 
 fn has(list: &Value, word: &str) -> bool {
     list.as_array().into_iter().flatten().any(|entry| entry == "*" || entry == word)
 }
 
 /// Whether a rule (`RuleWithOperations`) matches a request about that resource.
-#[must_use]
-pub fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
-    let scope = match rule["scope"].as_str() {
+fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
+    let is_in_scope = || match rule["scope"].as_str() {
         Some("Namespaced") => key.namespaced,
         // A namespace lies in no namespace, whatever the request says.
         Some("Cluster") => !key.namespaced,
         _ => true,
     };
-    let named = rule["resourceNames"].as_array().is_none_or(Vec::is_empty);
-    scope
-        && named
+    resource_matches(&rule["resources"], key.plural, subresource)
         && has(&rule["apiGroups"], key.group)
         && has(&rule["apiVersions"], key.version)
         && has(&rule["operations"], operation)
-        && resource_matches(&rule["resources"], key.plural, subresource)
+        && is_in_scope()
 }
 
 /// `*`, `*/*`, `pods`, `pods/*`, `*/scale`, `pods/status`.
@@ -40,45 +119,8 @@ fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool 
     })
 }
 
-/// The resource as which a list of rules wants to see a request: itself, or another version where `equivalent`.
-#[must_use]
-pub fn matched_resource(
-    rules: &Value,
-    request: &Request<'_>,
-    versions: &[&'static Resource],
-    equivalent: bool,
-) -> Option<&'static Resource> {
-    let operation = request.operation.name();
-    let rules = || rules.as_array().into_iter().flatten();
-    let names = |rule: &Value| {
-        let names = rule["resourceNames"].as_array().filter(|names| !names.is_empty());
-        names.is_none_or(|names| names.iter().any(|name| name == request.shown_name()))
-    };
-    let own =
-        rules().any(|rule| names(rule) && matches_ignoring_names(rule, &request.resource.key, request.subresource, operation));
-    if own {
-        return Some(request.resource);
-    }
-    if !equivalent {
-        return None;
-    }
-    rules().filter(|rule| names(rule)).find_map(|rule| {
-        let mut others = versions.iter().filter(|other| other.key != request.resource.key);
-        others.find(|other| matches_ignoring_names(rule, &other.key, request.subresource, operation)).copied()
-    })
-}
-
-fn matches_ignoring_names(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
-    let mut rule = rule.clone();
-    if let Some(rule) = rule.as_object_mut() {
-        rule.remove("resourceNames");
-    }
-    rule_matches(&rule, key, subresource, operation)
-}
-
 /// Whether a `LabelSelector` matches labels; one that is absent or cannot be read matches all or nothing.
-#[must_use]
-pub fn selector_matches(selector: &Value, object: &Value) -> bool {
+fn selector_matches(selector: &Value, object: &Value) -> bool {
     if selector.is_null() {
         return true;
     }
@@ -86,32 +128,8 @@ pub fn selector_matches(selector: &Value, object: &Value) -> bool {
     LabelSelector::from_value(selector).matches(meta::get(object, "labels").unwrap_or(&none))
 }
 
-/// Whether the namespace selector matches: objects outside of namespaces always do, a namespace by its own labels.
-#[must_use]
-pub fn namespace_matches(
-    selector: &Value,
-    request: &Request<'_>,
-    object: &Value,
-    old: &Value,
-    namespace: Option<&Value>,
-) -> bool {
-    let is_empty = selector.as_object().is_none_or(serde_json::Map::is_empty);
-    if is_empty {
-        return true;
-    }
-    if request.resource.key == NAMESPACES {
-        let own = if object.is_null() || !request.subresource.is_empty() { old } else { object };
-        return selector_matches(selector, own);
-    }
-    if request.namespace.is_empty() {
-        return true;
-    }
-    selector_matches(selector, namespace.unwrap_or(&Value::Null))
-}
-
 /// Whether the object selector matches the object or the old one.
-#[must_use]
-pub fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
+fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
     let is_empty = selector.as_object().is_none_or(serde_json::Map::is_empty);
     is_empty || [object, old].into_iter().any(|object| !object.is_null() && selector_matches(selector, object))
 }
@@ -143,9 +161,52 @@ pub fn is_beyond_policies(request: &Request<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kontiki_api::resources::{NODES, PODS};
+    #![allow(clippy::unwrap_used)]
+    use kontiki_api::resources::{HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1, NODES, PODS};
     use serde_json::json;
+
+    use super::*;
+    use crate::{admission::Operation, auth::UserInfo, testing};
+
+    #[tokio::test]
+    async fn rules_of_another_version_match_unless_they_are_to_be_exact_and_names_narrow_them() {
+        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let (new, old) = (HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1);
+        let request = Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
+        let matcher = Matcher::new(handle.server(), &request);
+        for (versions, names, policy, expected) in [
+            (&["v1", "v2"][..], &[][..], "Equivalent", Some(new)),
+            (&["v1"], &[], "Equivalent", Some(old)),
+            (&["v1"], &[], "Exact", None),
+            (&["v2"], &["a", "b"], "Exact", Some(new)),
+            (&["v1", "v2"], &["b"], "Equivalent", None),
+        ] {
+            let names: &[&str] = names;
+            let rules = json!([{"apiGroups": ["*"], "apiVersions": versions, "operations": ["*"], "resources": ["*"], "resourceNames": names}]);
+            let matched = matcher.resource(&rules, &json!({ "matchPolicy": policy }));
+            assert_eq!(matched.map(|resource| resource.key), expected, "{rules} {policy}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_object_is_selected_by_the_labels_of_its_namespace_and_a_namespace_by_its_own() {
+        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        handle.server().storage.catch_up().await.unwrap();
+        let labels = json!({"kubernetes.io/metadata.name": "default"});
+        let (owner, labelled) = (json!({"namespaceSelector": {"matchLabels": labels}}), json!({"metadata": {"labels": labels}}));
+        for (key, namespace, object, expected) in [
+            (PODS, "default", &Value::Null, true),
+            (PODS, "kube-system", &labelled, false),
+            (PODS, "missing", &labelled, false),
+            (NODES, "", &Value::Null, true),
+            (NAMESPACES, "", &labelled, true),
+            (NAMESPACES, "", &json!({}), false),
+        ] {
+            let request = Request::new(&user, registry::of(&key).unwrap(), Operation::Create, namespace, "a");
+            let is_selected = Matcher::new(handle.server(), &request).is_selected_by(&owner, object, &Value::Null);
+            assert_eq!(is_selected, expected, "{} in {namespace}", key.kind);
+        }
+    }
 
     #[test]
     fn rules_match_groups_versions_resources_and_parts() {

@@ -1,7 +1,7 @@
 //! Admission webhooks: servers of others that are asked before an object is stored.
 //!
 //! In: the configurations as the cache has them, a request. Out: the object as the webhooks changed it, or a refusal in
-//! kube-apiserver's words. `matching` and `review` decide and are pure; `dispatch` calls.
+//! kube-apiserver's words. `matching` says who is asked and `review` what; `dispatch` calls.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>
 
 mod annotations;
@@ -13,6 +13,5 @@ mod review;
 #[cfg(test)]
 mod tests;
 
-pub use dispatch::{
-    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, namespace_of, refuse_another_kind, versions,
-};
+pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, refuse_another_kind};
+pub use matching::namespace_of;

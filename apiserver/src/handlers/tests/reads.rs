@@ -89,3 +89,49 @@ async fn what_lies_in_no_namespace_is_not_served_in_one() {
     assert_eq!(get(&handle, "/api/v1/namespaces/default").await.code, StatusCode::OK);
     assert_eq!(get(&handle, "/api/v1/namespaces/default/namespaces/kube-system").await.code, StatusCode::NOT_FOUND);
 }
+
+/// Names and counts of what remains, page by page.
+async fn pages(handle: &Handle, path: &str) -> Vec<(String, Option<i64>)> {
+    let (mut pages, mut token) = (Vec::new(), String::new());
+    loop {
+        let page = get(handle, &format!("{path}&continue={token}")).await.json();
+        pages.push((names(&page).concat(), page["metadata"]["remainingItemCount"].as_i64()));
+        let Some(next) = page["metadata"]["continue"].as_str() else { return pages };
+        token = next.to_owned();
+    }
+}
+
+#[tokio::test]
+async fn each_page_says_how_many_follow_it_in_its_own_list() {
+    let handle = with_maps(&["a", "b", "c", "d", "e"]).await;
+    post(&handle, "/api/v1/namespaces/kube-public/configmaps", &config_map("f")).await;
+    let page = |names: &str, remaining| (names.to_owned(), remaining);
+    let all = [page("ab", Some(4)), page("cd", Some(2)), page("ef", None)];
+    assert_eq!(pages(&handle, "/api/v1/configmaps?limit=2").await, all);
+    assert_eq!(pages(&handle, &format!("{MAPS}?limit=2")).await, [page("ab", Some(3)), page("cd", Some(1)), page("e", None)]);
+    assert_eq!(pages(&handle, "/api/v1/configmaps?limit=2").await, all);
+}
+
+#[tokio::test]
+async fn pods_are_listed_by_their_node_and_by_their_name() {
+    let handle = with_maps(&[]).await;
+    for (namespace, name, node) in [("default", "a", "n"), ("default", "b", ""), ("default", "c", "n"), ("kube-public", "a", "n")]
+    {
+        post(&handle, &format!("/api/v1/namespaces/{namespace}/serviceaccounts"), &json!({"metadata": {"name": "default"}}))
+            .await;
+        let pod = json!({"metadata": {"name": name}, "spec": {"nodeName": node, "containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(post(&handle, &format!("/api/v1/namespaces/{namespace}/pods"), &pod).await.code, 201);
+    }
+    let listed = async |namespace: &str, fields: &str| {
+        let pages =
+            pages(&handle, &format!("/api/v1{namespace}/pods?limit=2&fieldSelector={}", fields.replace('=', "%3D"))).await;
+        pages.into_iter().map(|(names, _)| names).collect::<Vec<_>>().join(" ")
+    };
+    let default = "/namespaces/default";
+    assert_eq!([listed("", "spec.nodeName=n").await, listed(default, "spec.nodeName=n").await], ["ac a", "ac"]);
+    assert_eq!([listed("", "metadata.name=a").await, listed(default, "metadata.name=a").await], ["aa", "a"]);
+    assert_eq!([listed("", "spec.nodeName=").await, listed(default, "metadata.name=b,spec.nodeName=n").await], ["b", ""]);
+    let binding = json!({"metadata": {"name": "b"}, "target": {"name": "n"}});
+    assert_eq!(post(&handle, "/api/v1/namespaces/default/pods/b/binding", &binding).await.code, 201);
+    assert_eq!([listed("", "spec.nodeName=").await, listed("", "spec.nodeName=n").await], ["", "ab ca"]);
+}

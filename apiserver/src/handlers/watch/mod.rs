@@ -9,7 +9,7 @@ pub mod limit;
 mod options;
 mod websocket;
 
-use std::{ops::Bound, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -79,7 +79,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         cache: Arc::clone(&cache),
         resource,
         prefix: keys::collection(resource, namespace),
-        interest: interest(resource, namespace, &options.fields),
+        interest: Interest::of(resource, namespace, &options.fields),
         labels: options.labels,
         fields: options.fields,
         frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?),
@@ -122,21 +122,6 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     }
     let body = response::stream(Made::new(follow, receiver));
     Ok(response::with_body(StatusCode::OK, frames::media_type(&accepted), body))
-}
-
-/// The narrowest set of objects that the index knows and that has all that a watch selects.
-fn interest(resource: &Resource, namespace: &str, fields: &FieldSelector) -> Interest {
-    let whole = namespace.is_empty();
-    if let Some(name) = fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced) {
-        return Interest::Object(keys::object(resource, namespace, name));
-    }
-    let selectable = resource.stored().strategy.selectable_fields().iter().enumerate();
-    let field = selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
-    match field {
-        Some((index, value)) => Interest::Field(index, value.to_owned()),
-        None if whole => Interest::Everything,
-        None => Interest::Namespace(keys::collection(resource, namespace)),
-    }
 }
 
 /// A watch that began at a version of which too little is left.
@@ -193,10 +178,7 @@ impl Watch {
         let complete = self.storage.caches.current_revision();
         let (objects, last, subscription) = self.cache.snapshot_and_subscribe(self.interest.clone());
         if state {
-            let prefix = self.prefix.clone();
-            let from = objects.range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-            let all: Vec<_> =
-                from.take_while(|(key, _)| key.starts_with(&prefix)).map(|(_, object)| Arc::clone(object)).collect();
+            let all: Vec<_> = objects.candidates(&self.interest, &self.prefix, &self.prefix).cloned().collect();
             for some in all.chunks(WATCH_BATCH) {
                 let objects = self.selected_state(some.to_vec()).await?;
                 self.frames.expect(objects.len());
