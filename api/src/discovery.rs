@@ -105,11 +105,11 @@ pub fn aggregated(served: Served<'_>, core: bool, form: &str) -> Value {
     })
 }
 
-/// `ETag` of a document: clients send it back in `If-None-Match` and get 304 if nothing changed.
+/// What tells a document from others. In quotes it is its `ETag`: clients send that back in `If-None-Match` and get 304 if nothing
+/// changed.
 #[must_use]
-pub fn etag(document: &[u8]) -> String {
-    let digits: String = Sha512::digest(document).iter().map(|byte| format!("{byte:02X}")).collect();
-    format!("\"{digits}\"")
+pub fn hash(document: &[u8]) -> String {
+    Sha512::digest(document).iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Groups in the order of discovery.
@@ -364,6 +364,6 @@ mod tests {
                 && api_group(&registry::with_custom(&[]), "x").is_none()
                 && api_resource_list(&registry::with_custom(&[]), "apps", "v2").is_none()
         );
-        assert_eq!(etag(b"").len(), 130);
+        assert_eq!(hash(b"").len(), 128);
     }
 }

@@ -15,6 +15,7 @@ pub mod cache;
 mod compaction;
 pub mod component;
 pub mod custom;
+pub mod documents;
 pub mod encryption;
 #[cfg(test)]
 mod every_kind;

@@ -1,16 +1,20 @@
-//! `/openapi/v2`, and `/openapi/v3` with its index and a document per group version, made on request.
+//! `/openapi/v2`, and `/openapi/v3` with its index and a document per group version, made when they are first asked for.
+
+use std::sync::Arc;
 
 use http::{HeaderValue, Response, header};
 use jiff::{SignedDuration, Timestamp};
-use kontiki_api::{openapi, status::Status};
+use kontiki_api::{openapi, registry, status::Status};
+use serde_json::Value;
 
 use crate::{
     aggregation,
-    handlers::paths,
+    documents::{Document, Name, Served, tagged},
     response::Body,
     service::{ApiServer, Call},
 };
 
+const JSON: &str = "application/json";
 /// How long clients may keep a document whose hash they know.
 const KEPT: SignedDuration = SignedDuration::from_hours(365 * 24);
 
@@ -24,27 +28,60 @@ fn asks_for_protobuf(call: &Call) -> bool {
 
 /// Answers a path below `/openapi`.
 pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Response<Body>, Status> {
-    let table = server.storage.caches.custom.table();
-    let custom = table.resources.as_slice();
-    let others = server.aggregator.table();
+    let served = Served::by(server);
     if let ["v3", path @ ..] = rest
-        && let Some(extension) = others.of_path(&path.join("/"))
+        && let Some(extension) = served.others.of_path(&path.join("/"))
     {
         return aggregation::openapi::document(server, call, extension).await;
     }
-    let document = match rest {
-        ["v2"] => aggregation::openapi::merged_v2(openapi::document_v2(custom), &others),
-        ["v3"] => aggregation::openapi::index(openapi::index(custom), &others),
-        ["v3", "api", version] => openapi::document(custom, "", version).ok_or_else(Status::no_such_path)?,
-        ["v3", "apis", group, version] => openapi::document(custom, group, version).ok_or_else(Status::no_such_path)?,
+    let mut answer = match rest {
+        ["v2"] if asks_for_protobuf(call) => {
+            let make = |served: &Served| openapi::protobuf::encode(&whole(served));
+            let document = server.documents.get(Name::OpenApiV2Protobuf, &served, make).await?;
+            return document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE).await;
+        }
+        ["v2"] => {
+            let make = |served: &Served| whole(served).to_string().into_bytes();
+            server.documents.get(Name::OpenApiV2, &served, make).await?.answer(call, JSON).await?
+        }
+        ["v3"] => tagged(call, JSON, index(server, &served).await?.to_string()),
+        ["v3", "api", version] => part(server, &served, named(&served, "", version)?).await?.answer(call, JSON).await?,
+        ["v3", "apis", group, version] => {
+            part(server, &served, named(&served, group, version)?).await?.answer(call, JSON).await?
+        }
         _ => return Err(Status::no_such_path()),
     };
-    if rest == ["v2"] && asks_for_protobuf(call) {
-        return Ok(paths::tagged(call, openapi::protobuf::ANSWER_MEDIA_TYPE, openapi::protobuf::encode(&document)));
-    }
-    let mut answer = paths::tagged(call, "application/json", document.to_string());
     keep_what_is_named(call, &mut answer);
     Ok(answer)
+}
+
+/// A group and a version of it that the server serves itself.
+type GroupVersion = (&'static str, &'static str);
+
+fn named(served: &Served, group: &str, version: &str) -> Result<GroupVersion, Status> {
+    let resources = registry::all().iter().chain(served.custom.of_group(group).iter().copied());
+    let mut all = resources.map(|resource| (resource.key.group, resource.key.version));
+    all.find(|known| *known == (group, version)).ok_or_else(Status::no_such_path)
+}
+
+fn whole(served: &Served) -> Value {
+    aggregation::openapi::merged_v2(openapi::document_v2(&served.custom.resources), &served.others)
+}
+
+async fn part(server: &ApiServer, served: &Served, (group, version): GroupVersion) -> Result<Arc<Document>, Status> {
+    let make = move |served: &Served| {
+        openapi::document(served.custom.of_group(group), group, version).unwrap_or_default().to_string().into_bytes()
+    };
+    server.documents.get(Name::OpenApiV3(group, version), served, make).await
+}
+
+async fn index(server: &ApiServer, served: &Served) -> Result<Value, Status> {
+    let mut parts = Vec::new();
+    for name in registry::group_versions_of(&served.resources()) {
+        parts.push((name, part(server, served, name).await?));
+    }
+    let own = openapi::index(parts.iter().map(|((group, version), document)| (*group, *version, document.hash())));
+    Ok(aggregation::openapi::index(own, &served.others))
 }
 
 /// The index leads to addresses that name a document by its hash: clients may keep what they find there, and need not ask again.

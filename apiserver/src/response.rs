@@ -1,6 +1,7 @@
 //! Answers: JSON, Status, streams of pieces.
 
 mod gzip;
+mod packed;
 
 use std::{
     pin::Pin,
@@ -18,6 +19,7 @@ use serde_json::Value;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 
 pub use gzip::{Plain, compress};
+pub use packed::Packed;
 
 /// What a body may fail with while it streams.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;

@@ -32,6 +32,7 @@ use crate::{
     auth::{Authenticator, StoredObjects, UserInfo, openid::Issuers},
     authorization::{self, Authorizer},
     cache,
+    documents::Documents,
     encryption::Encryption,
     flowcontrol::{self, Gate},
     handlers::{encode, health::Tally, watch::limit::Watches},
@@ -177,6 +178,8 @@ pub struct ApiServer {
     pub watches: Arc<Watches>,
     /// What others serve.
     pub aggregator: Aggregator,
+    /// Discovery and OpenAPI, as far as they were asked for.
+    pub documents: Documents,
     /// What nodes and pods use.
     pub resource_metrics: resource_metrics::Collector,
     /// How checks of its health went.
@@ -248,6 +251,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
         shutdown,
         watches: Arc::default(),
         aggregator: Aggregator::begin(),
+        documents: Documents::default(),
         resource_metrics: collector,
         health_checks: Tally::default(),
         counters,

@@ -1,7 +1,7 @@
 //! OpenAPI: what kubectl reads to explain fields, to find out what a server can do and how lists merge.
 //!
-//! Made from the registry and the schema table on request, nothing is kept but the hashes of the
-//! index. Version 3 has a document for each group version, version 2 one for everything.
+//! Made from the registry and the schema table on request.
+//! Version 3 has a document for each group version, version 2 one for everything.
 //! Sentences that describe fields are our own and only for what people look up.
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#openapi-interface-definition>
 
@@ -12,10 +12,7 @@ mod schemas;
 #[cfg(test)]
 mod tests;
 
-use std::sync::LazyLock;
-
 use serde_json::{Map, Value, json};
-use sha2::{Digest, Sha512};
 
 use crate::registry::{self, Resource};
 use schemas::Style;
@@ -23,22 +20,15 @@ use schemas::Style;
 /// Version that the documents name.
 const VERSION: &str = "v1.36.2";
 
-/// `/openapi/v3`: where each group version's document is. The address changes with the content.
+/// `/openapi/v3`: where documents are, of which group, version and hash are given. The address changes with the content.
 #[must_use]
-pub fn index(custom: &[&'static Resource]) -> Value {
-    static BUILT_IN: LazyLock<Map<String, Value>> =
-        LazyLock::new(|| registry::group_versions().into_iter().map(|path| index_entry(&[], path)).collect());
-    let mut paths = BUILT_IN.clone();
-    paths.extend(registry::group_versions_of(custom).into_iter().map(|path| index_entry(custom, path)));
-    json!({ "paths": paths })
-}
-
-fn index_entry(custom: &[&'static Resource], (group, version): (&str, &str)) -> (String, Value) {
-    let path = document_path(group, version);
-    let digest = Sha512::digest(document(custom, group, version).unwrap_or_default().to_string());
-    let hash: String = digest.iter().map(|byte| format!("{byte:02X}")).collect();
-    let address = format!("/openapi/v3/{path}?hash={hash}");
-    (path, json!({ "serverRelativeURL": address }))
+pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
+    let entry = |(group, version, hash): (&str, &str, &str)| {
+        let path = document_path(group, version);
+        let address = format!("/openapi/v3/{path}?hash={hash}");
+        (path, json!({ "serverRelativeURL": address }))
+    };
+    json!({ "paths": documents.into_iter().map(entry).collect::<Map<_, _>>() })
 }
 
 /// `/openapi/v3/api/VERSION` and `/openapi/v3/apis/GROUP/VERSION`; `None` if it is not served.

@@ -149,8 +149,8 @@ fn fields_say_which_words_they_take_and_what_they_are_if_left_out() {
 
 #[test]
 fn the_index_leads_to_every_document() {
-    let index = index(&[]);
+    let index = index(registry::group_versions().into_iter().map(|(group, version)| (group, version, "C0FFEE")));
     let paths = index["paths"].as_object().unwrap();
     assert_eq!(paths.len(), registry::group_versions().len());
-    assert!(paths["apis/apps/v1"]["serverRelativeURL"].as_str().unwrap().starts_with("/openapi/v3/apis/apps/v1?hash="));
+    assert_eq!(paths["apis/apps/v1"]["serverRelativeURL"], "/openapi/v3/apis/apps/v1?hash=C0FFEE");
 }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Backend, Extension, Table, check};
 use crate::{
-    handlers::paths,
+    documents::tagged,
     outbound, resource_metrics,
     response::Body,
     service::{ApiServer, Call},
@@ -33,7 +33,7 @@ pub fn index(mut own: Value, table: &Table) -> Value {
 /// The document of a group version that is not this server's own.
 pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) -> Result<Response<Body>, Status> {
     let remote = match &extension.backend {
-        Backend::Metrics => return Ok(paths::tagged(call, "application/json", resource_metrics::api::openapi_v3().to_string())),
+        Backend::Metrics => return Ok(tagged(call, "application/json", resource_metrics::api::openapi_v3().to_string())),
         Backend::Remote(remote) => remote,
     };
     let unavailable = || Status::service_unavailable("the server is currently unable to handle the request");
@@ -46,7 +46,7 @@ pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) ->
     let path = format!("/openapi/v3/{}", extension.path());
     let answer = check::ask(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
     match answer {
-        Ok(answer) if answer.code == StatusCode::OK => Ok(paths::tagged(call, "application/json", answer.body)),
+        Ok(answer) if answer.code == StatusCode::OK => Ok(tagged(call, "application/json", answer.body)),
         _ => Err(unavailable()),
     }
 }

@@ -102,6 +102,17 @@ impl Table {
         self.by_path.get(&(group.to_owned(), version.to_owned())).and_then(|index| self.extensions.get(*index))
     }
 
+    /// Whether discovery and OpenAPI say the same with another table, which is made anew whenever a server has been looked at.
+    #[must_use]
+    pub fn is_described_as(&self, other: &Self) -> bool {
+        let is_alike = |(one, other): (&Extension, &Extension)| {
+            let is_own = |extension: &Extension| matches!(extension.backend, Backend::Metrics);
+            (&one.group, &one.version, one.priority, is_own(one)) == (&other.group, &other.version, other.priority, is_own(other))
+                && (is_own(one) || Arc::ptr_eq(&one.documents, &other.documents))
+        };
+        self.extensions.len() == other.extensions.len() && self.extensions.iter().zip(&other.extensions).all(is_alike)
+    }
+
     /// Whoever serves what a path is about: a resource, or the document of a group version.
     #[must_use]
     pub fn of_path(&self, path: &str) -> Option<&Extension> {

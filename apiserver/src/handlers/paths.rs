@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::{encode, health, itself, yaml};
 use crate::{
     aggregation,
+    documents::{Name, Served, tagged},
     negotiate::{self, Encoding},
     response::{self, Body},
     service::{ApiServer, Call},
@@ -21,19 +22,16 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
     if !matches!(call.info.verb.as_str(), "get" | "head") {
         return Err(Status::method_not_allowed());
     }
-    let table = server.storage.caches.custom.table();
-    let served = registry::with_custom(&table.resources);
-    let served = served.as_slice();
-    let others = server.aggregator.table();
-    let groups = || aggregation::discovery::group_list(discovery::api_group_list(served), &others);
+    let served = Served::by(server);
+    let of_group = |group: &str| registry::with_custom(served.custom.of_group(group));
     let parts: Vec<&str> = call.info.path.split('/').filter(|part| !part.is_empty()).collect();
     match parts.as_slice() {
-        [] => Ok(indented(&json!({ "paths": itself::paths(server, &groups()) }))),
+        [] => Ok(indented(&json!({ "paths": itself::paths(server, &groups(&served)) }))),
         ["version"] => Ok(indented(&served_version())),
         ["healthz", check @ ..] => health::answer(call, &health::health(server), check),
         ["livez", check @ ..] => health::answer(call, &health::liveness(server), check),
         ["readyz", check @ ..] => health::answer(call, &health::readiness(server), check),
-        ["statusz"] => itself::statusz(server, call, &groups()),
+        ["statusz"] => itself::statusz(server, call, &groups(&served)),
         ["flagz"] => itself::flagz(server, call),
         ["metrics"] => {
             server.counters.set_storage_bytes(&*server.storage.kv).await;
@@ -43,19 +41,26 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["debug", "api_priority_and_fairness", "dump_priority_levels"] => Ok(response::text(StatusCode::OK, server.gate.dump())),
         ["metrics", "slis"] => Ok(response::text(StatusCode::OK, health::slis(server))),
         ["api"] => match aggregated_form(call) {
-            Some(form) => Ok(in_form(call, form, &discovery::aggregated(served, true, form))),
+            Some(form) => {
+                let make = move |served: &Served| discovery::aggregated(&served.resources(), true, form);
+                kept(server, call, (Name::AggregatedCore(form), &aggregated_media(form)), &served, make).await
+            }
             None => listed(call, &discovery::api_versions(&server.options.advertise_address())),
         },
         ["apis"] => match aggregated_form(call) {
             Some(form) => {
-                let own = discovery::aggregated(served, false, form);
-                Ok(in_form(call, form, &aggregation::discovery::aggregated(own, &others)))
+                let own = move |served: &Served| discovery::aggregated(&served.resources(), false, form);
+                let make = move |served: &Served| aggregation::discovery::aggregated(own(served), &served.others);
+                kept(server, call, (Name::AggregatedGroups(form), &aggregated_media(form)), &served, make).await
             }
-            None => listed(call, &groups()),
+            None if is_yaml(call)? => listed(call, &groups(&served)),
+            None => kept(server, call, (Name::Groups, "application/json"), &served, groups).await,
         },
-        ["api", version] => found(call, discovery::api_resource_list(served, "", version)),
-        ["apis", group] => found(call, aggregation::discovery::group(discovery::api_group(served, group), group, &others)),
-        ["apis", group, version] => found(call, discovery::api_resource_list(served, group, version)),
+        ["api", version] => found(call, discovery::api_resource_list(&of_group(""), "", version)),
+        ["apis", group] => {
+            found(call, aggregation::discovery::group(discovery::api_group(&of_group(group), group), group, &served.others))
+        }
+        ["apis", group, version] => found(call, discovery::api_resource_list(&of_group(group), group, version)),
         [".well-known", "openid-configuration"] => {
             let keys = server.authenticator.keys();
             let keys_uri = &server.options.settings.keys_uri;
@@ -69,6 +74,23 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["openapi", rest @ ..] => crate::openapi::answer(server, call, rest).await,
         _ => Err(Status::no_such_path()),
     }
+}
+
+/// `/apis` in the legacy form.
+fn groups(served: &Served) -> Value {
+    aggregation::discovery::group_list(discovery::api_group_list(&served.resources()), &served.others)
+}
+
+/// The answer with a document of some name and media type that is about everything, and is kept for that.
+async fn kept(
+    server: &ApiServer,
+    call: &Call,
+    (name, media): (Name, &str),
+    served: &Served,
+    make: impl FnOnce(&Served) -> Value + Send + 'static,
+) -> Result<Response<Body>, Status> {
+    let line = |served: &Served| format!("{}\n", make(served)).into_bytes();
+    server.documents.get(name, served, line).await?.answer(call, media).await
 }
 
 /// What people read more often than programs.
@@ -112,36 +134,21 @@ fn aggregated_form(call: &Call) -> Option<&'static str> {
     None
 }
 
-fn in_form(call: &Call, form: &str, document: &Value) -> Response<Body> {
-    let media = format!("application/json;g=apidiscovery.k8s.io;v={form};as=APIGroupDiscoveryList");
-    tagged(call, &media, format!("{document}\n"))
+fn aggregated_media(form: &str) -> String {
+    format!("application/json;g=apidiscovery.k8s.io;v={form};as=APIGroupDiscoveryList")
+}
+
+/// There is no message of protobuf for lists of groups and versions: who does not ask for YAML gets JSON, which says what it is.
+fn is_yaml(call: &Call) -> Result<bool, Status> {
+    Ok(negotiate::accept_without_tables(&call.headers)?.encoding == Encoding::Yaml)
 }
 
 fn listed(call: &Call, document: &Value) -> Result<Response<Body>, Status> {
-    Ok(match negotiate::accept_without_tables(&call.headers)?.encoding {
-        Encoding::Yaml => tagged(call, "application/yaml", yaml::encode(document)),
-        // There is no message of protobuf for these; JSON says what it is.
-        Encoding::Json | Encoding::Protobuf => tagged(call, "application/json", format!("{document}\n")),
-    })
-}
-
-/// A document with an ETag; 304 to a client that has it.
-pub fn tagged(call: &Call, media: &str, body: impl Into<Bytes>) -> Response<Body> {
-    let body: Bytes = body.into();
-    let tag = discovery::etag(&body);
-    let tag = if tag.starts_with('"') { tag } else { format!("\"{tag}\"") };
-    let known = call.headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok()) == Some(tag.as_str());
-    let media = HeaderValue::from_str(media).unwrap_or(HeaderValue::from_static("application/json"));
-    let mut response = if known {
-        response::with_body(StatusCode::NOT_MODIFIED, media, response::full(Bytes::new()))
+    Ok(if is_yaml(call)? {
+        tagged(call, "application/yaml", yaml::encode(document))
     } else {
-        response::with_body(StatusCode::OK, media, response::full(body))
-    };
-    if let Ok(value) = HeaderValue::from_str(&tag) {
-        response.headers_mut().insert(header::ETAG, value);
-    }
-    response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
-    response
+        tagged(call, "application/json", format!("{document}\n"))
+    })
 }
 
 fn served_version() -> Value {

@@ -138,7 +138,7 @@ static V3: LazyLock<Value> = LazyLock::new(|| {
     })
 });
 
-static V3_HASH: LazyLock<String> = LazyLock::new(|| discovery::etag(V3.to_string().as_bytes()).trim_matches('"').to_owned());
+static V3_HASH: LazyLock<String> = LazyLock::new(|| discovery::hash(V3.to_string().as_bytes()));
 
 /// Its part of OpenAPI v2.
 #[must_use]

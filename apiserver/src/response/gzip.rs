@@ -25,7 +25,7 @@ use super::{Body, BodyError};
 use crate::negotiate;
 
 /// Shorter answers are not compressed; kube-apiserver's threshold.
-const BYTES_MIN: u64 = 128 * 1024;
+pub(super) const BYTES_MIN: u64 = 128 * 1024;
 /// What is made at once, at least, unless it is the end.
 const PIECE_BYTES: usize = 16 * 1024;
 /// What a file begins with: deflate, no name or time, the fastest way, from no system in particular.
@@ -40,19 +40,29 @@ pub struct Plain(pub(super) Arc<Vec<Bytes>>);
 /// The answer compressed, where the client takes that and it is large enough to pay.
 #[must_use]
 pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response<Body> {
-    let large = response.body().size_hint().exact().is_some_and(|length| length > BYTES_MIN);
-    if !large || response.headers().contains_key(header::CONTENT_ENCODING) || !negotiate::accepts_gzip(request) {
+    let length = response.body().size_hint().exact().unwrap_or(0);
+    if !pays(request, length) || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
     let (mut head, body) = response.into_parts();
-    head.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    head.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    announce(&mut head.headers);
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match head.extensions.remove() {
         Some(Plain(pieces)) => joined(pieces),
         None => alone(body),
     };
     Response::from_parts(head, body)
+}
+
+/// Whether the client of a request gets a body of so many bytes compressed.
+pub(super) fn pays(request: &http::HeaderMap, length: u64) -> bool {
+    length > BYTES_MIN && negotiate::accepts_gzip(request)
+}
+
+/// Says in the headers of an answer that its body is compressed.
+pub(super) fn announce(headers: &mut http::HeaderMap) {
+    headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
 }
 
 /// A body that nobody else gets.

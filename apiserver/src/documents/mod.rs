@@ -1,0 +1,133 @@
+//! Documents about the API itself, discovery and OpenAPI: each is made once for what it is made of, and kept compressed.
+//!
+//! In: what is served now, and how a document is made of it. Out: the document. kubectl and Helm read several before they do
+//! anything, and with a thousand definitions making them takes seconds: that happens on threads that answer no requests.
+//! Invariant: nobody gets a document of something older than what was served when he asked.
+
+mod document;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, OnceLock},
+};
+
+use kontiki_api::{
+    registry::{self, Resource},
+    status::Status,
+};
+use parking_lot::Mutex;
+
+pub use self::document::{Document, tagged};
+use crate::{aggregation, custom, service::ApiServer};
+
+/// Which document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Name {
+    /// `/apis` in the legacy form.
+    Groups,
+    /// `/api` in a version of the aggregated form.
+    AggregatedCore(&'static str),
+    /// `/apis` in a version of the aggregated form.
+    AggregatedGroups(&'static str),
+    /// `/openapi/v2` in JSON.
+    OpenApiV2,
+    /// The same in protobuf.
+    OpenApiV2Protobuf,
+    /// OpenAPI v3 of a group and a version.
+    OpenApiV3(&'static str, &'static str),
+}
+
+/// What is served at one moment, beside what is built in.
+#[derive(Clone)]
+pub struct Served {
+    /// Custom resources.
+    pub custom: Arc<custom::Table>,
+    /// Group versions that others serve.
+    pub others: Arc<aggregation::Table>,
+}
+
+impl Served {
+    /// What a server serves now.
+    #[must_use]
+    pub fn by(server: &ApiServer) -> Self {
+        Self { custom: server.storage.caches.custom.table(), others: server.aggregator.table() }
+    }
+
+    /// The server's own resources, in the order of discovery.
+    #[must_use]
+    pub fn resources(&self) -> Vec<&'static Resource> {
+        registry::with_custom(&self.custom.resources)
+    }
+}
+
+/// What a document was made of.
+enum Basis {
+    /// The definitions of its group, by their revisions: a new one in another group changes nothing for it.
+    Group(&'static str, Vec<i64>),
+    /// All definitions, by their changes, and what others serve.
+    Everything((u64, i64), Arc<aggregation::Table>),
+}
+
+impl Basis {
+    fn of(name: Name, served: &Served) -> Self {
+        match name {
+            Name::OpenApiV3(group, _) => Self::Group(group, served.custom.revisions_of(group).to_vec()),
+            _ => Self::Everything(served.custom.changes, Arc::clone(&served.others)),
+        }
+    }
+
+    fn is_that_of(&self, served: &Served) -> bool {
+        match self {
+            Self::Group(group, revisions) => served.custom.revisions_of(group) == revisions,
+            Self::Everything(changes, others) => *changes == served.custom.changes && others.is_described_as(&served.others),
+        }
+    }
+}
+
+/// Has a document once it is made.
+type Slot = Arc<OnceLock<Arc<Document>>>;
+
+/// The documents of a server that somebody has asked for.
+#[derive(Default)]
+pub struct Documents {
+    slots: Mutex<HashMap<Name, (Basis, Slot)>>,
+    /// One is made at a time, for each takes many times its size until it is done.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// OpenAPI v2 has all that there is: the others do not wait for it.
+    turn_of_v2: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Documents {
+    /// A document, which `make` writes unless it is known. That goes on where a client does not, and serves the next one.
+    ///
+    /// # Errors
+    /// 500: it could not be made.
+    pub async fn get(
+        &self,
+        name: Name,
+        served: &Served,
+        make: impl FnOnce(&Served) -> Vec<u8> + Send + 'static,
+    ) -> Result<Arc<Document>, Status> {
+        let slot = self.slot(name, served);
+        if let Some(document) = slot.get() {
+            return Ok(Arc::clone(document));
+        }
+        let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.turn_of_v2 } else { &self.turn };
+        let (turn, served) = (Arc::clone(turn).lock_owned().await, served.clone());
+        let made = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            Arc::clone(slot.get_or_init(|| Arc::new(Document::new(&make(&served)))))
+        });
+        made.await.map_err(|error| Status::internal_error(format!("the document was not made: {error}")))
+    }
+
+    fn slot(&self, name: Name, served: &Served) -> Slot {
+        let mut slots = self.slots.lock();
+        if slots.get(&name).is_none_or(|(basis, _)| !basis.is_that_of(served)) {
+            slots.retain(|_, (basis, _)| basis.is_that_of(served));
+        }
+        Arc::clone(&slots.entry(name).or_insert_with(|| (Basis::of(name, served), Slot::default())).1)
+    }
+}
