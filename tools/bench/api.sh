@@ -1,9 +1,11 @@
 # The API against a kube-apiserver over etcd: sourced by tools/bench.sh, whose helpers it uses, after tools/bench/store.sh.
 # KUBE_APISERVER is the peer's binary, else the one on the PATH. Without one the rows have our figures alone.
-# WORKS names what is measured, as load/src/bin/api_load/main.rs does.
+# WORKS names what is measured, as load/src/bin/api_load/main.rs does; CROWDED what is measured then, in a server that has
+# what a large cluster gathers (load/src/bin/api_load/crowd.rs), and begins with a work that gathers it.
 kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || true)}
 kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
-api_works=${WORKS:-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
+api_works=${WORKS-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
+crowded_works=${CROWDED-$(echo crowd-{named,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {
@@ -23,41 +25,57 @@ api_peer_up() {
   done
 }
 
-# api_measure SYSTEM KUBECONFIG WORK: a line "rate p50 p99" into a file
+# api_measure SYSTEM KUBECONFIG WORK STATE: a line "rate p50 p99" into a file
 api_measure() {
   local said rate p50 p99
   said=$("$api_load" "$2" 64 3 "$3" 2>"$work/load.log") || { say "$1, $3: $said $(cat "$work/load.log")"; exit 1; }
   read -r rate p50 p99 < <(sed -n "s|^$3: \([0-9]*\)/s, p50 \([^,]*\), p99 \([^,]*\),.*|\1 \2 \3|p" <<<"$said")
-  echo "$rate $(milliseconds "$p50") $(milliseconds "$p99")" >>"$work/$1-api-$3"
+  echo "$rate $(milliseconds "$p50") $(milliseconds "$p99")" >>"$work/$1-$4-$3"
 }
+
+# api_rounds STATE WORK...: ours and the peer by turns
+api_rounds() {
+  local round name
+  for name in "${@:2}"; do
+    say "API, $1: $name"
+    for round in $(seq "$rounds"); do
+      [ -z "$kube_apiserver" ] || api_measure kube "$work/peer-kubeconfig" "$name" "$1"
+      api_measure own "$KUBECONFIG" "$name" "$1"
+    done
+  done
+}
+# What the peer's processes hold together, in MB.
+api_peer_resident() { echo $(($(resident_of "${pids[apiserver]}") + $(resident_of "${pids[etcd0]}"))); }
 
 # One server of ours, which runs, and the peer by turns.
 api_bench() {
-  local round name
   own_server_mb=$(resident server)
   if [ -n "$kube_apiserver" ]; then
     api_peer_up
-    kube_mb=$(($(resident_of "${pids[apiserver]}") + $(resident_of "${pids[etcd0]}")))
+    kube_mb=$(api_peer_resident)
   fi
-  for name in $api_works; do
-    say "API: $name"
-    for round in $(seq "$rounds"); do
-      [ -z "$kube_apiserver" ] || api_measure kube "$work/peer-kubeconfig" "$name"
-      api_measure own "$KUBECONFIG" "$name"
-    done
+  api_rounds empty $api_works
+  api_rounds crowded $crowded_works
+  own_crowded_mb=$(resident server)
+  [ -z "$kube_apiserver" ] || { kube_crowded_mb=$(api_peer_resident); stop_all; }
+}
+
+# api_rows_of STATE WORK...
+api_rows_of() {
+  local name peer="" ratio=""
+  for name in "${@:2}"; do
+    if [ -n "$kube_apiserver" ]; then
+      peer="kube-apiserver $kube_version over etcd $etcd_version: $(figure kube "$1-$name")"
+      ratio=$(ratio "$(of own "$1-$name" 1)" "$(of kube "$1-$name" 1)")
+    fi
+    echo "| API: $name, 64 clients, TLS, one server, $1 | $(figure own "$1-$name") | $peer | $ratio | $([[ $name = *watch ]] && echo 5 || echo 10) |"
   done
-  [ -z "$kube_apiserver" ] || stop_all
 }
 
 api_rows() {
-  local name peer="" ratio=""
-  for name in $api_works; do
-    if [ -n "$kube_apiserver" ]; then
-      peer="kube-apiserver $kube_version over etcd $etcd_version: $(figure kube "api-$name")"
-      ratio=$(ratio "$(of own "api-$name" 1)" "$(of kube "api-$name" 1)")
-    fi
-    echo "| API: $name, 64 clients, TLS, one server | $(figure own "api-$name") | $peer | $ratio | $([[ $name = *watch ]] && echo 5 || echo 10) |"
-  done
-  [ -z "$kube_apiserver" ] || peer="kube-apiserver and etcd together: $kube_mb MB"
-  echo "| resident before the load, one server with store, scheduler and controllers | $own_server_mb MB | $peer | | 80 MB |"
+  local together=${kube_apiserver:+kube-apiserver and etcd together: }
+  api_rows_of empty $api_works
+  api_rows_of crowded $crowded_works
+  echo "| resident before the load, one server with store, scheduler and controllers | $own_server_mb MB | ${together:+$together$kube_mb MB} | | 80 MB |"
+  echo "| resident after it | $own_crowded_mb MB | ${together:+$together$kube_crowded_mb MB} | | |"
 }

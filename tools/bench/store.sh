@@ -134,6 +134,7 @@ store_bench() {
   idle_etcd=$(resident_of "${pids[etcd0]}") idle_own=$(resident_of "${pids[own0]}")
   for clients in 256 64 1; do by_turns put $clients; done
   full_etcd=$(resident_of "${pids[etcd0]}") full_own=$(resident_of "${pids[own0]}")
+  for clients in 64 1; do by_turns watched $clients; done
   for work_name in read txn; do by_turns $work_name 256; done
   by_turns range 8
   by_turns fanout $watchers
@@ -158,6 +159,8 @@ store_rows() {
   row 3-put-256 3 "puts, 3 members, 256 writers, 256 bytes, no TLS"
   row 3-put-64 3 "puts, 3 members, 64 writers"
   row 3-put-1 2 "puts, 3 members, 1 writer"
+  row 3-watched-64 3 "puts, 3 members, 64 writers, beside 1000 watches of other keys on 100 connections"
+  row 3-watched-1 2 "the same, 1 writer"
   row 1-put-256 "" "puts, 1 member, 256 writers"
   row 1-put-1 1.3 "puts, 1 member, 1 writer"
   row 3-read-256 2 "linearizable reads of one key, 3 members, 256 clients"

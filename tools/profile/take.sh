@@ -38,7 +38,7 @@ for n in 0 1 2; do
   pids+=($!)
 done
 "$store_load" $ends 3 20 0 wait >/dev/null
-for part in put:256:6 put:1:3 txn:256:4 read:256:4 range:8:4 fanout:1000:4 burst:1000:4; do
+for part in put:256:6 put:1:3 watched:64:2 txn:256:4 read:256:4 range:8:4 fanout:1000:4 burst:1000:4; do
   IFS=: read -r name clients seconds <<<"$part"
   "$store_load" $ends "$clients" "$seconds" 256 "$name" >&2
 done

@@ -5,8 +5,12 @@
 //! Objects of one KB lie in a namespace of their own, which is deleted at the end. Reads and patches meet 500 objects made
 //! beforehand; `watch` opens 200 watches and writes 500 objects past them. One line a piece of work: how many a second, and the
 //! median and 99th percentile of the time that one took.
+//!
+//! `crowd-` with `named`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` is done only where it is asked for: it fills the
+//! server with what a large cluster has, and that stays (`crowd.rs`).
 
 mod connection;
+mod crowd;
 mod seen;
 mod subject;
 mod work;
@@ -18,6 +22,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use crowd::CROWD;
 use http::Method;
 use kontiki_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, SERVICE_ACCOUNTS};
 use kontiki_client::{Client, DeleteOptions};
@@ -39,15 +44,23 @@ async fn main() -> Result<()> {
     let [kubeconfig, clients, seconds, wanted @ ..] = arguments.as_slice() else {
         anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[pod-|custom-]{} ...]", WORKS.join("|"));
     };
+    let of_crowd = |word: &str| crowd::WORKS.into_iter().find(|work| word == format!("{CROWD}-{work}"));
     let is_known = |word: &str| {
-        Subject::ALL.iter().filter_map(|subject| word.strip_prefix(subject.prefix())).any(|work| WORKS.contains(&work))
+        let mut works = Subject::ALL.iter().filter_map(|subject| word.strip_prefix(subject.prefix()));
+        works.any(|work| WORKS.contains(&work)) || of_crowd(word).is_some()
     };
     if let Some(unknown) = wanted.iter().find(|word| !is_known(word)) {
-        anyhow::bail!("{unknown} is no work; there are {}, also with pod- or custom- before them", WORKS.join(", "));
+        let (works, crowd) = (WORKS.join(", "), crowd::WORKS.join(", "));
+        anyhow::bail!("{unknown} is no work; there are {works}, also with pod- or custom- before them, and with crowd- {crowd}");
     }
     let config = configuration(kubeconfig)?;
     let (clients, duration) = (clients.parse().context("CLIENTS")?, Duration::from_secs(seconds.parse().context("SECONDS")?));
     let admin = Client::https(config.clone(), "load")?;
+    for work in wanted.iter().filter_map(|word| of_crowd(word)) {
+        crowd::gather(&admin).await?;
+        let run = Run { config: config.clone(), namespace: CROWD.into(), subject: Subject::ConfigMap, clients, duration };
+        crowd::measure(&Arc::new(run), work).await?;
+    }
     for subject in Subject::ALL {
         let is_wanted = |work: &&str| wanted.is_empty() || wanted.contains(&format!("{}{work}", subject.prefix()));
         let works: Vec<&str> = WORKS.into_iter().filter(is_wanted).collect();

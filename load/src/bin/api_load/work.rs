@@ -54,6 +54,7 @@ impl Run {
     pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
         let mut has_objects = false;
         for work in works {
+            let name = &format!("{}{work}", self.subject.prefix());
             if !matches!(*work, "create" | "watch") && !std::mem::replace(&mut has_objects, true) {
                 self.create_in_sequence("present").await?;
             }
@@ -62,15 +63,15 @@ impl Run {
                     let template = self.subject.template("created")?;
                     let create =
                         move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
-                    self.measure(work, create).await?;
+                    self.measure(name, create).await?;
                 }
-                "get" => self.measure(work, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,
-                "patch" => self.measure(work, Self::patch).await?,
-                "apply" => self.measure(work, Self::apply).await?,
-                "list" => self.measure(work, |run, _, _| run.list()).await?,
-                "gzip" => self.measure(work, |run, _, _| Request { is_compressed: true, ..run.list() }).await?,
-                "table" => self.measure(work, |run, _, _| Request { accept: TABLE, ..run.list() }).await?,
-                "metadata" => self.measure(work, |run, _, _| Request { accept: METADATA, ..run.list() }).await?,
+                "get" => self.measure(name, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,
+                "patch" => self.measure(name, Self::patch).await?,
+                "apply" => self.measure(name, Self::apply).await?,
+                "list" => self.measure(name, |run, _, _| run.list()).await?,
+                "gzip" => self.measure(name, |run, _, _| Request { is_compressed: true, ..run.list() }).await?,
+                "table" => self.measure(name, |run, _, _| Request { accept: TABLE, ..run.list() }).await?,
+                "metadata" => self.measure(name, |run, _, _| Request { accept: METADATA, ..run.list() }).await?,
                 _ => self.watch().await?,
             }
         }
@@ -120,9 +121,14 @@ impl Run {
         Ok(())
     }
 
+    /// Sends one request, whose time does not count.
+    pub async fn ask_once(&self, request: &Request) -> Result<()> {
+        Connection::open(&self.config).await?.ask(request).await
+    }
+
     /// Lets every client do the same thing again and again, and prints how fast that was. An error ends the run: a figure
     /// with refusals in it says nothing.
-    async fn measure<F>(self: &Arc<Self>, work: &str, request: F) -> Result<()>
+    pub async fn measure<F>(self: &Arc<Self>, name: &str, request: F) -> Result<()>
     where
         F: Fn(&Self, usize, usize) -> Request + Send + Sync + 'static,
     {
@@ -150,7 +156,7 @@ impl Run {
         for worker in workers {
             times.extend(worker.await??);
         }
-        print(&format!("{}{work}", self.subject.prefix()), &mut times, began.elapsed());
+        print(name, &mut times, began.elapsed());
         Ok(())
     }
 

@@ -16,6 +16,9 @@ use crate::target::{Link, Target};
 
 /// One stream each.
 const CONNECTIONS: usize = 10;
+/// Connections whose watches hear of nothing, and how many each has.
+const QUIET_CONNECTIONS: usize = 100;
+const QUIET_WATCHES: usize = 10;
 const PUTS: usize = 200;
 /// Writers that put at the same time, where several do, and how many puts they share.
 pub const WRITERS: usize = 64;
@@ -68,6 +71,36 @@ struct Changed {
     value: Bytes,
 }
 
+/// A stream on which watches have begun, each of the keys below a prefix.
+async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::Result<Wire> {
+    let request = |prefix: &String| {
+        let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, ..Default::default() });
+        pb::WatchRequest { request_union: Some(create) }
+    };
+    let mut wire = target.connect(number).await?;
+    wire.begin("/etcdserverpb.Watch/Watch", &prefixes.iter().map(request).collect::<Vec<_>>(), true).await?;
+    for _ in prefixes {
+        let answer = next(&mut wire).await?;
+        anyhow::ensure!(answer.created && !answer.canceled, "no watch: {}", answer.cancel_reason);
+    }
+    Ok(wire)
+}
+
+async fn next(wire: &mut Wire) -> anyhow::Result<Heard> {
+    Ok(Heard::decode(wire.message().await?.context("a stream ended")?)?)
+}
+
+/// Streams with watches of what nobody writes; they last as long as they are kept.
+pub async fn quiet(target: &Target) -> anyhow::Result<Vec<Wire>> {
+    let mut streams = Vec::new();
+    for number in 0..QUIET_CONNECTIONS {
+        let prefixes: Vec<_> = (0..QUIET_WATCHES).map(|watch| format!("{}/quiet/{number}-{watch}", target.run)).collect();
+        streams.push(tokio::time::timeout(DEADLINE, begin(target, number, &prefixes)).await.context("watches do not begin")??);
+    }
+    Ok(streams)
+}
+
 /// What one connection's watchers saw, and how many events of the warm-up all connections have seen.
 struct Stream {
     wire: Wire,
@@ -78,22 +111,8 @@ struct Stream {
 
 impl Stream {
     async fn open(target: &Target, number: usize, watchers: usize, clock: Clock, warm: Arc<AtomicUsize>) -> anyhow::Result<Self> {
-        let prefix = format!("{}/fanout", target.run);
-        let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
-        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, ..Default::default() });
-        let requests = vec![pb::WatchRequest { request_union: Some(create) }; watchers];
-        let mut wire = target.connect(number).await?;
-        wire.begin("/etcdserverpb.Watch/Watch", &requests, true).await?;
-        let mut stream = Self { wire, watchers, clock, warm };
-        for _ in 0..watchers {
-            let answer = stream.next().await?;
-            anyhow::ensure!(answer.created && !answer.canceled, "no watch: {}", answer.cancel_reason);
-        }
-        Ok(stream)
-    }
-
-    async fn next(&mut self) -> anyhow::Result<Heard> {
-        Ok(Heard::decode(self.wire.message().await?.context("a stream ended")?)?)
+        let wire = begin(target, number, &vec![format!("{}/fanout", target.run); watchers]).await?;
+        Ok(Self { wire, watchers, clock, warm })
     }
 
     /// Until every watcher has seen every put.
@@ -101,7 +120,7 @@ impl Stream {
         let mut seen = Vec::with_capacity(puts * self.watchers);
         let mut before = self.watchers * BEFORE;
         while seen.len() < puts * self.watchers {
-            let answer = self.next().await?;
+            let answer = next(&mut self.wire).await?;
             anyhow::ensure!(!answer.canceled, "a watch ended: {}", answer.cancel_reason);
             for event in answer.events {
                 if before > 0 {

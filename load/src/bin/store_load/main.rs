@@ -6,6 +6,7 @@
 //! - `put` numbered keys. At the end each answered key must be there with the answered revision. Without a WORK the same
 //!   without a warm-up: for whoever breaks the cluster meanwhile.
 //! - `slow`: `put` with a pause after each, to see gaps rather than rates.
+//! - `watched`: `put` beside 1000 watches on 100 connections, each of a prefix of its own that nobody writes, as API servers keep them.
 //! - `read` one of KEYS keys; `range` over all KEYS keys; `txn`: compare the own key's revision, put, else get.
 //! - `fanout`: CLIENTS watchers on few connections, and 200 puts past them, one after the other. SECONDS says nothing here.
 //! - `burst`: the same with 1000 puts of 64 writers.
@@ -55,6 +56,10 @@ async fn main() -> anyhow::Result<()> {
         None => puts::run(&target, clients, cold).await,
         Some("put") => puts::run(&target, clients, plan).await,
         Some("slow") => puts::run(&target, clients, Plan { pause: PAUSE, ..cold }).await,
+        Some("watched") => {
+            let _open = fanout::quiet(&target).await?;
+            puts::run(&target, clients, plan).await
+        }
         Some("read") => works::read(&target, clients, plan, keys).await,
         Some("range") => works::range(&target, clients, plan, keys).await,
         Some("txn") => works::transactions(&target, clients, plan).await,

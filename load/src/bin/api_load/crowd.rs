@@ -1,0 +1,149 @@
+//! What a cluster gathers over the years: definitions, webhooks and policies of other people's kinds, pods on many nodes, ConfigMaps.
+//! It stays, so that any other work can be measured beside it; and there are requests that only such a cluster makes dear.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use kontiki_api::{
+    openapi,
+    resources::{
+        CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, MUTATING_WEBHOOK_CONFIGURATIONS, NAMESPACES, NODES, PODS, ResourceKey,
+        SERVICE_ACCOUNTS, VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS, VALIDATING_WEBHOOK_CONFIGURATIONS,
+    },
+};
+use kontiki_client::Client;
+use serde_json::{Map, Value, json};
+
+use crate::{connection::Request, subject::JSON, work::Run};
+
+/// The word that asks for it, and the namespace of its objects.
+pub const CROWD: &str = "crowd";
+/// What can be asked of it.
+pub const WORKS: [&str; 6] = ["named", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
+
+const GROUPS: usize = 50;
+const DEFINITIONS: usize = 500;
+/// Configurations of webhooks of either kind, and policies.
+const EXTENSIONS: usize = 10;
+const NODES_COUNT: usize = 200;
+/// Pods, and as many ConfigMaps.
+const OBJECTS: usize = 20_000;
+/// Creations under way.
+const AT_ONCE: usize = 32;
+/// What kubectl asks `/apis` for.
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+/// Makes the crowd, unless its last object is there.
+pub async fn gather(admin: &Client) -> Result<()> {
+    if admin.get::<Value>(CONFIG_MAPS, CROWD, "last").await.is_ok() {
+        return Ok(());
+    }
+    let named = |name: String| json!({"metadata": {"name": name}});
+    create(admin, NAMESPACES, 1, |_| named(CROWD.into())).await?;
+    create(admin, SERVICE_ACCOUNTS, 1, |_| named("default".into())).await?;
+    create(admin, NODES, NODES_COUNT, |number| named(name(number))).await?;
+    create(admin, PODS, OBJECTS, pod).await?;
+    create(admin, CONFIG_MAPS, OBJECTS, |number| named(name(number))).await?;
+    create(admin, CUSTOM_RESOURCE_DEFINITIONS, DEFINITIONS, definition).await?;
+    create(admin, MUTATING_WEBHOOK_CONFIGURATIONS, EXTENSIONS, webhooks).await?;
+    create(admin, VALIDATING_WEBHOOK_CONFIGURATIONS, EXTENSIONS, webhooks).await?;
+    create(admin, VALIDATING_ADMISSION_POLICIES, EXTENSIONS, policy).await?;
+    create(admin, VALIDATING_ADMISSION_POLICY_BINDINGS, EXTENSIONS, binding).await?;
+    create(admin, CONFIG_MAPS, 1, |_| named("last".into())).await
+}
+
+async fn create(admin: &Client, key: ResourceKey, count: usize, object: impl Fn(usize) -> Value) -> Result<()> {
+    let namespace = if key.namespaced { CROWD } else { "" };
+    let one = async |number: usize| match admin.create::<Value>(key, namespace, &object(number)).await {
+        Err(error) if !error.is_already_exists() => Err(error),
+        _ => Ok(()),
+    };
+    stream::iter(0..count).map(one).buffer_unordered(AT_ONCE).try_collect().await.with_context(|| format!("make {}", key.plural))
+}
+
+/// Does one of [`WORKS`], and prints a line about it.
+pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
+    let request = move |_: &Run, worker: usize, number: usize| {
+        let some = |count: usize| name((worker * 31 + number) % count);
+        let (path, accept) = match work {
+            "named" => (format!("{}?fieldSelector=metadata.name%3D{}", CONFIG_MAPS.path(CROWD, ""), some(OBJECTS)), JSON),
+            "node" => (format!("{}?fieldSelector=spec.nodeName%3D{}", PODS.path("", ""), some(NODES_COUNT)), JSON),
+            "page" => (format!("{}?limit=10", PODS.path("", "")), JSON),
+            "discovery" => ("/apis".into(), AGGREGATED),
+            "openapi-v3" => ("/openapi/v3".into(), JSON),
+            _ => ("/openapi/v2".into(), openapi::protobuf::MEDIA_TYPE),
+        };
+        Request { method: "GET", path, media: JSON, body: Vec::new(), accept, is_compressed: work == "openapi-v2" }
+    };
+    // A server may make a document when it is first asked for it.
+    run.ask_once(&request(run, 0, 0)).await?;
+    run.measure(&format!("{CROWD}-{work}"), request).await
+}
+
+fn name(number: usize) -> String {
+    format!("{CROWD}-{number}")
+}
+
+fn group(number: usize) -> String {
+    format!("{}.load.kontiki.io", name(number % GROUPS))
+}
+
+/// Nobody keeps its node alive, which it has to bear.
+fn pod(number: usize) -> Value {
+    json!({"metadata": {"name": name(number)}, "spec": {
+        "nodeName": name(number % NODES_COUNT),
+        "tolerations": [{"operator": "Exists"}],
+        "containers": [{"name": "main", "image": "registry.invalid/shop/checkout:1.4.2"}],
+    }})
+}
+
+/// One with a schema of some 12 KB, which is little for a cloud's.
+fn definition(number: usize) -> Value {
+    let field = |index: usize| {
+        (format!("field{index}"), json!({"type": "string", "description": format!("{number}.{index} ").repeat(30)}))
+    };
+    let spec = json!({"type": "object", "properties": (0..50).map(field).collect::<Map<_, _>>()});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": {"type": "object"}}}});
+    let (plural, group) = (format!("things{number}"), group(number));
+    json!({"metadata": {"name": format!("{plural}.{group}")}, "spec": {
+        "group": group,
+        "scope": "Namespaced",
+        "names": {"plural": plural, "kind": format!("Thing{number}")},
+        "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": schema}],
+    }})
+}
+
+fn rules(number: usize) -> Value {
+    let rule = |group: String| json!({"apiGroups": [group], "apiVersions": ["*"], "operations": ["CREATE", "UPDATE"], "resources": ["*"]});
+    json!([rule(group(number)), rule(group(number + EXTENSIONS))])
+}
+
+fn outside_of_the_system() -> Value {
+    json!({"matchExpressions": [{"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": ["kube-system"]}]})
+}
+
+fn webhooks(number: usize) -> Value {
+    let webhook = |word: &str| {
+        json!({
+            "name": format!("{word}.{}", group(number)),
+            "clientConfig": {"url": "https://webhook.invalid/"},
+            "admissionReviewVersions": ["v1"],
+            "sideEffects": "None",
+            "namespaceSelector": outside_of_the_system(),
+            "rules": rules(number),
+        })
+    };
+    json!({"metadata": {"name": name(number)}, "webhooks": [webhook("first"), webhook("second")]})
+}
+
+fn policy(number: usize) -> Value {
+    json!({"metadata": {"name": name(number)}, "spec": {
+        "matchConstraints": {"namespaceSelector": outside_of_the_system(), "resourceRules": rules(number)},
+        "validations": [{"expression": "has(object.spec)"}],
+    }})
+}
+
+fn binding(number: usize) -> Value {
+    json!({"metadata": {"name": name(number)}, "spec": {"policyName": name(number), "validationActions": ["Deny"]}})
+}
