@@ -38,17 +38,15 @@ pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Re
         ["v2"] if asks_for_protobuf(call) => {
             let make = |served: &Served| openapi::protobuf::encode(&whole(served));
             let document = server.documents.get(Name::OpenApiV2Protobuf, &served, make).await?;
-            return document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE).await;
+            return Ok(document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
         }
         ["v2"] => {
             let make = |served: &Served| whole(served).to_string().into_bytes();
-            server.documents.get(Name::OpenApiV2, &served, make).await?.answer(call, JSON).await?
+            server.documents.get(Name::OpenApiV2, &served, make).await?.answer(call, JSON)
         }
         ["v3"] => tagged(call, JSON, index(server, &served).await?.to_string()),
-        ["v3", "api", version] => part(server, &served, named(&served, "", version)?).await?.answer(call, JSON).await?,
-        ["v3", "apis", group, version] => {
-            part(server, &served, named(&served, group, version)?).await?.answer(call, JSON).await?
-        }
+        ["v3", "api", version] => part(server, &served, named(&served, "", version)?).await?.answer(call, JSON),
+        ["v3", "apis", group, version] => part(server, &served, named(&served, group, version)?).await?.answer(call, JSON),
         _ => return Err(Status::no_such_path()),
     };
     keep_what_is_named(call, &mut answer);

@@ -84,10 +84,10 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),
         Box::new(claim_status::ResourceClaimStatus),
-        Box::new(MutatingAdmissionPolicy),
-        Box::new(MutatingAdmissionWebhook),
-        Box::new(ValidatingAdmissionPolicy),
-        Box::new(ValidatingAdmissionWebhook),
+        Box::new(MutatingAdmissionPolicy::default()),
+        Box::new(MutatingAdmissionWebhook::default()),
+        Box::new(ValidatingAdmissionPolicy::default()),
+        Box::new(ValidatingAdmissionWebhook::default()),
         // Quota comes last, so that nothing is charged that somebody else refuses.
         Box::new(resource_quota::ResourceQuota::new(configuration.limited.clone())),
     ]

@@ -1,10 +1,8 @@
 //! A document with an ETag, and the answer with it: 304 to a client that has it.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
-use kontiki_api::{discovery, status::Status};
+use kontiki_api::discovery;
 
 use crate::{
     pretty,
@@ -16,11 +14,14 @@ use crate::{
 pub struct Document {
     hash: String,
     packed: Packed,
+    /// Where it is worth its room.
+    plain: Option<Bytes>,
 }
 
 impl Document {
-    pub(super) fn new(bytes: &[u8]) -> Self {
-        Self { hash: discovery::hash(bytes), packed: Packed::new(bytes) }
+    pub(super) fn new(bytes: Vec<u8>, is_kept_plain: bool) -> Self {
+        let (hash, packed) = (discovery::hash(&bytes), Packed::new(&bytes));
+        Self { hash, packed, plain: is_kept_plain.then(|| bytes.into_boxed_slice().into()) }
     }
 
     /// What tells it from others: its ETag without the quotes.
@@ -30,20 +31,16 @@ impl Document {
     }
 
     /// The answer with it.
-    ///
-    /// # Errors
-    /// 500: it could not be unpacked.
-    pub async fn answer(self: Arc<Self>, call: &Call, media: &str) -> Result<Response<Body>, Status> {
-        let mut answer = head(call, media, &self.hash);
+    #[must_use]
+    pub fn answer(&self, call: &Call, media: &str) -> Response<Body> {
+        let answer = head(call, media, &self.hash);
         if answer.status() == StatusCode::NOT_MODIFIED {
-            return Ok(answer);
+            answer
+        } else if self.packed.suits(&call.headers) && !pretty::is_wanted(&call.info, &call.headers) {
+            self.packed.as_body_of(answer)
+        } else {
+            answer.map(|_| self.plain.clone().map_or_else(|| self.packed.unpacked(), response::full))
         }
-        if self.packed.suits(&call.headers) && !pretty::is_wanted(&call.info, &call.headers) {
-            return Ok(self.packed.as_body_of(answer));
-        }
-        let bytes = self.packed.unpacked().await.map_err(|error| Status::internal_error(error.to_string()))?;
-        *answer.body_mut() = response::full(bytes);
-        Ok(answer)
     }
 }
 

@@ -39,6 +39,13 @@ pub enum Name {
     OpenApiV3(&'static str, &'static str),
 }
 
+impl Name {
+    /// Discovery is asked for all the time, and is short beside OpenAPI.
+    fn is_discovery(self) -> bool {
+        matches!(self, Self::Groups | Self::AggregatedCore(_) | Self::AggregatedGroups(_))
+    }
+}
+
 /// What is served at one moment, beside what is built in.
 #[derive(Clone)]
 pub struct Served {
@@ -118,7 +125,7 @@ impl Documents {
         let (turn, served) = (Arc::clone(turn).lock_owned().await, served.clone());
         let made = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            Arc::clone(slot.get_or_init(|| Arc::new(Document::new(&make(&served)))))
+            Arc::clone(slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery()))))
         });
         made.await.map_err(|error| Status::internal_error(format!("the document was not made: {error}")))
     }

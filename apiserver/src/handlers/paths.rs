@@ -90,7 +90,7 @@ async fn kept(
     make: impl FnOnce(&Served) -> Value + Send + 'static,
 ) -> Result<Response<Body>, Status> {
     let line = |served: &Served| format!("{}\n", make(served)).into_bytes();
-    server.documents.get(name, served, line).await?.answer(call, media).await
+    Ok(server.documents.get(name, served, line).await?.answer(call, media))
 }
 
 /// What people read more often than programs.

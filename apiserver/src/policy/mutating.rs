@@ -22,14 +22,15 @@ use super::{
 use crate::{
     admission::{Plugin, Request},
     service::ApiServer,
-    webhook::{authorizer::Rights, conditions, from_version, in_version, matching, namespace_of, refuse_another_kind},
+    webhook::{Concerns, authorizer::Rights, conditions, from_version, in_version, matching, namespace_of, refuse_another_kind},
 };
 
 /// What an object says of its kind.
 const TYPE: [&str; 2] = ["apiVersion", "kind"];
 
 /// Policies that may change an object.
-pub struct MutatingAdmissionPolicy;
+#[derive(Default)]
+pub struct MutatingAdmissionPolicy(Concerns);
 
 fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.at(pointer).and_then(Value::as_str).unwrap_or_default()
@@ -103,7 +104,7 @@ impl Plugin for MutatingAdmissionPolicy {
             return Ok(());
         }
         let keys = (&MUTATING_ADMISSION_POLICIES, &MUTATING_ADMISSION_POLICY_BINDINGS);
-        let bound = select(server, keys, request, object, old);
+        let bound = select(server, keys, &self.0, request, object, old);
         if bound.is_empty() {
             return Ok(());
         }

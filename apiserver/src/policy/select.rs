@@ -14,7 +14,7 @@ use crate::{
     admission::{Request, lookup},
     service::ApiServer,
     storage::keys,
-    webhook::matching::Matcher,
+    webhook::{Concerns, matching::Matcher},
 };
 
 /// A policy under a binding, ready to be evaluated.
@@ -53,17 +53,18 @@ impl Bound {
 pub fn select(
     server: &ApiServer,
     (policies, bindings): (&ResourceKey, &ResourceKey),
+    concerns: &Concerns,
     request: &Request<'_>,
     object: &Value,
     old: &Value,
 ) -> Vec<Bound> {
-    let bindings = lookup::few(server, bindings);
-    if bindings.is_empty() {
+    let policies = lookup::few(server, policies);
+    if !concerns.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
         return Vec::new();
     }
-    let matcher = Matcher::new(server, request);
+    let (bindings, matcher) = (lookup::few(server, bindings), Matcher::new(server, request));
     let mut bound = Vec::new();
-    for policy in lookup::few(server, policies).iter() {
+    for policy in policies.iter() {
         let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };
         let name = meta::name(policy);
         for binding in bindings.iter().filter(|binding| binding["spec"]["policyName"] == name) {

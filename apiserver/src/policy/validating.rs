@@ -19,14 +19,15 @@ use crate::{
     admission::{Plugin, Request},
     metrics::admission::observe_policy,
     service::ApiServer,
-    webhook::{authorizer::Rights, conditions, in_version, matching, namespace_of},
+    webhook::{Concerns, authorizer::Rights, conditions, in_version, matching, namespace_of},
 };
 
 /// Annotation of the audit event with what failed.
 const AUDIT: &str = "validation.policy.admission.k8s.io/validation_failure";
 
 /// Policies that may refuse an object.
-pub struct ValidatingAdmissionPolicy;
+#[derive(Default)]
+pub struct ValidatingAdmissionPolicy(Concerns);
 
 /// A validation that does not hold.
 #[derive(Debug, PartialEq, Eq)]
@@ -160,7 +161,7 @@ impl Plugin for ValidatingAdmissionPolicy {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
         let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), Rights::of(server));
         // The first refusal is told, warnings and annotations are those of all.
-        for bound in select(server, keys, request, object, old) {
+        for bound in select(server, keys, &self.0, request, object, old) {
             let began = Instant::now();
             let answer = Box::pin(ask(server, request, &bound, &rights, (object, old), &mut annotations)).await;
             observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);

@@ -1,15 +1,23 @@
-//! Bodies that are kept compressed: large ones leave as they are for whoever takes that, and the others are unpacked.
+//! Bodies that are kept compressed: large ones leave as they are for whoever takes that, and the others are unpacked as they leave.
 
-use std::io::{self, Read, Write};
+use std::{
+    io::{Read, Write},
+    pin::Pin,
+    task::{Context, Poll},
+};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes, buf::Reader};
 use flate2::{Compression, bufread::GzDecoder, write::GzEncoder};
 use http::{HeaderMap, Response};
+use http_body_util::BodyExt;
+use hyper::body::{Frame, SizeHint};
 
-use super::{Body, gzip};
+use super::{Body, BodyError, gzip};
+
+/// What is unpacked at once: a client that does not read holds no more.
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// A body in gzip.
-#[derive(Clone)]
 pub struct Packed {
     bytes: Bytes,
     /// Bytes that it has unpacked.
@@ -40,16 +48,37 @@ impl Packed {
         answer
     }
 
-    /// What it was; a large one is unpacked where it holds up no request.
-    ///
-    /// # Errors
-    /// The process is ending.
-    pub async fn unpacked(&self) -> io::Result<Bytes> {
-        let Self { bytes, length } = self.clone();
-        let unpack = move || {
-            let mut plain = Vec::with_capacity(length);
-            GzDecoder::new(&*bytes).read_to_end(&mut plain).map(|_| plain.into())
-        };
-        if length as u64 > gzip::BYTES_MIN { tokio::task::spawn_blocking(unpack).await? } else { unpack() }
+    /// What it was.
+    #[must_use]
+    pub fn unpacked(&self) -> Body {
+        Unpacked { decoder: GzDecoder::new(self.bytes.clone().reader()), left: self.length }.boxed_unsync()
+    }
+}
+
+struct Unpacked {
+    decoder: GzDecoder<Reader<Bytes>>,
+    /// Bytes that are still to come.
+    left: usize,
+}
+
+impl http_body::Body for Unpacked {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if self.is_end_stream() {
+            return Poll::Ready(None);
+        }
+        let mut piece = vec![0; self.left.min(PIECE_BYTES)];
+        self.left -= piece.len();
+        Poll::Ready(Some(self.decoder.read_exact(&mut piece).map(|()| Frame::data(piece.into())).map_err(BodyError::from)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left as u64)
     }
 }

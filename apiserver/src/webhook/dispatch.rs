@@ -18,6 +18,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use super::{
+    Concerns,
     annotations::Place,
     authorizer::Rights,
     conditions,
@@ -35,10 +36,12 @@ use crate::{
 const DEADLINE_SECONDS: u64 = 10;
 
 /// Webhooks that may change an object.
-pub struct MutatingAdmissionWebhook;
+#[derive(Default)]
+pub struct MutatingAdmissionWebhook(Concerns);
 
 /// Webhooks that may refuse one.
-pub struct ValidatingAdmissionWebhook;
+#[derive(Default)]
+pub struct ValidatingAdmissionWebhook(Concerns);
 
 /// One webhook of a configuration, whose rules match a request.
 struct Webhook {
@@ -71,6 +74,10 @@ impl Webhook {
     fn deadline(&self) -> Duration {
         Duration::from_secs(self.hook()["timeoutSeconds"].as_u64().unwrap_or(DEADLINE_SECONDS))
     }
+}
+
+fn hooks(configuration: &Value) -> impl Iterator<Item = &Value> {
+    configuration["webhooks"].as_array().into_iter().flatten()
 }
 
 /// The object of a request as another version of its kind shows it. Custom resources are admitted in the version of the request,
@@ -122,16 +129,19 @@ enum Failure {
 
 impl<'a> Dispatch<'a> {
     /// With the webhooks of a kind of configurations; `None` where the rules of none match.
-    fn new(server: &'a ApiServer, request: &'a Request<'a>, key: &ResourceKey) -> Option<Self> {
+    fn new(server: &'a ApiServer, request: &'a Request<'a>, key: &ResourceKey, concerns: &Concerns) -> Option<Self> {
         let configurations = lookup::few(server, key);
-        if configurations.is_empty() {
+        if !concerns.may_match(
+            &configurations,
+            |configuration| hooks(configuration).map(|hook| &hook["rules"]).collect(),
+            request,
+        ) {
             return None;
         }
         let matcher = Matcher::new(server, request);
-        let all = configurations.iter().flat_map(|configuration| {
-            let hooks = configuration["webhooks"].as_array().into_iter().flatten();
-            hooks.enumerate().map(move |(index, hook)| (configuration, index, hook))
-        });
+        let all = configurations
+            .iter()
+            .flat_map(|configuration| hooks(configuration).enumerate().map(move |(index, hook)| (configuration, index, hook)));
         let webhooks = all.enumerate().filter_map(|(position, (configuration, index, hook))| {
             let matched = matcher.resource(&hook["rules"], hook)?;
             Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
@@ -287,7 +297,7 @@ impl Plugin for MutatingAdmissionWebhook {
     }
 
     async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(server, request, &MUTATING_WEBHOOK_CONFIGURATIONS) else { return Ok(()) };
+        let Some(dispatch) = Dispatch::new(server, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         let mut hooks = request.hooks(self.name(), object);
         for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
@@ -319,7 +329,7 @@ impl Plugin for ValidatingAdmissionWebhook {
     }
 
     async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(server, request, &VALIDATING_WEBHOOK_CONFIGURATIONS) else { return Ok(()) };
+        let Some(dispatch) = Dispatch::new(server, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         // Nobody is asked where the conditions of one cannot be judged.
         let mut asked = Vec::new();
         for webhook in &dispatch.webhooks {

@@ -12,8 +12,7 @@ use serde_json::Value;
 
 use crate::{admission::Request, cache::CachedObject, service::ApiServer};
 
-/// A request with what else decides who has a say in it. Each write is held against every webhook and policy there is, and most
-/// are about other kinds: rules are looked at first, and nothing is copied or decoded for that.
+/// A request with what else decides who has a say in it. Nothing is copied or decoded for that.
 pub struct Matcher<'a> {
     request: &'a Request<'a>,
     /// The other served versions of its resource: what matches one of them matches this one too.
@@ -26,10 +25,9 @@ impl<'a> Matcher<'a> {
     #[must_use]
     pub fn new(server: &ApiServer, request: &'a Request<'a>) -> Self {
         let own = request.resource;
-        let mut equivalents: Vec<_> = if own.strategy.custom().is_some() {
-            server.storage.caches.custom.table().versions_of(own).collect()
-        } else {
-            registry::all().iter().filter(|other| other.prefix == own.prefix && other.is_stored()).collect()
+        let mut equivalents: Vec<_> = match own.strategy.custom() {
+            Some(_) => server.storage.caches.custom.table().versions_of(own).collect(),
+            None => built_in_versions(own).collect(),
         };
         equivalents.retain(|other| other.key != own.key);
         Self { request, equivalents, namespace: cached_namespace(server, request) }
@@ -77,6 +75,18 @@ impl<'a> Matcher<'a> {
     }
 }
 
+fn built_in_versions(own: &Resource) -> impl Iterator<Item = &'static Resource> {
+    registry::all().iter().filter(|other| other.prefix == own.prefix && other.is_stored())
+}
+
+/// Whether some rules match a request that is like this one but for its version, its name and its objects.
+pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
+    // All versions of a custom resource have one group and one plural.
+    let mut keys = built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
+    let rules = || rules.as_array().into_iter().flatten();
+    keys.any(|key| rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name())))
+}
+
 fn cached_namespace(server: &ApiServer, request: &Request<'_>) -> Option<Arc<CachedObject>> {
     if request.namespace.is_empty() || request.resource.key == NAMESPACES {
         return None;
@@ -104,11 +114,13 @@ fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &
         Some("Cluster") => !key.namespaced,
         _ => true,
     };
+    is_about_kind(rule, key, subresource, operation) && has(&rule["apiVersions"], key.version) && is_in_scope()
+}
+
+fn is_about_kind(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
     resource_matches(&rule["resources"], key.plural, subresource)
         && has(&rule["apiGroups"], key.group)
-        && has(&rule["apiVersions"], key.version)
         && has(&rule["operations"], operation)
-        && is_in_scope()
 }
 
 /// `*`, `*/*`, `pods`, `pods/*`, `*/scale`, `pods/status`.

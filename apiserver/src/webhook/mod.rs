@@ -6,6 +6,7 @@
 
 mod annotations;
 pub mod authorizer;
+mod concerns;
 pub mod conditions;
 mod dispatch;
 pub mod matching;
@@ -13,5 +14,6 @@ mod review;
 #[cfg(test)]
 mod tests;
 
+pub use concerns::Concerns;
 pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, refuse_another_kind};
 pub use matching::namespace_of;

@@ -1,0 +1,88 @@
+//! Which kinds of requests some webhooks or policies are about at all. Most writes are of none, and need no look at their rules.
+
+use std::sync::{Arc, Weak};
+
+use parking_lot::RwLock;
+use serde_json::Value;
+
+use super::matching;
+use crate::admission::Request;
+
+/// Prefix of a resource's keys, which its equivalent versions share; its group and plural; subresource; operation.
+type Kind = [&'static str; 5];
+
+/// What is known of one state of the objects that have the rules.
+#[derive(Default)]
+pub struct Concerns(RwLock<Known>);
+
+#[derive(Default)]
+struct Known {
+    /// The objects; while this is held no others come to lie in their place.
+    of: Weak<Vec<Arc<Value>>>,
+    kinds: ahash::HashMap<Kind, bool>,
+}
+
+impl Concerns {
+    /// Whether a request may match the rules of some objects; `rules` has the lists of rules of one of them.
+    pub fn may_match(&self, all: &Arc<Vec<Arc<Value>>>, rules: fn(&Value) -> Vec<&Value>, request: &Request<'_>) -> bool {
+        if all.is_empty() {
+            return false;
+        }
+        let Some(kind) = kind(request) else { return true };
+        let is_current = |known: &Known| std::ptr::eq(known.of.as_ptr(), Arc::as_ptr(all));
+        if let Some(known) =
+            Some(self.0.read()).filter(|known| is_current(known)).and_then(|known| known.kinds.get(&kind).copied())
+        {
+            return known;
+        }
+        let may_match = all.iter().flat_map(|one| rules(one)).any(|rules| matching::may_match(rules, request));
+        let mut known = self.0.write();
+        if !is_current(&known) {
+            *known = Known { of: Arc::downgrade(all), ..Known::default() };
+        }
+        known.kinds.insert(kind, may_match);
+        may_match
+    }
+}
+
+/// `None` for a subresource that the resource does not have: nothing is kept that a client could make up.
+fn kind(request: &Request<'_>) -> Option<Kind> {
+    let resource = request.resource;
+    let mut parts = resource.subresources.iter().map(|part| part.name).chain([""]);
+    let part = parts.find(|name| *name == request.subresource)?;
+    Some([&resource.prefix, resource.key.group, resource.key.plural, part, request.operation.name()])
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_api::{
+        registry,
+        resources::{EVENTS, NODES, PODS},
+    };
+    use serde_json::json;
+
+    use super::*;
+    use crate::{admission::Operation, auth::UserInfo};
+
+    #[test]
+    fn each_kind_of_request_has_its_own_answer_until_the_rules_change() {
+        let (concerns, user) = (Concerns::default(), UserInfo::apiserver());
+        let asked = |group: &str, plural: &str| {
+            let all = Arc::new(vec![Arc::new(json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]))]);
+            let (create, update) = (Operation::Create, Operation::Update);
+            let kinds =
+                [(PODS, "", update), (PODS, "status", update), (PODS, "", create), (NODES, "", update), (EVENTS, "", update)];
+            let ask = |(key, subresource, operation)| {
+                let mut request = Request::new(&user, registry::of(&key).unwrap(), operation, "default", "a");
+                request.subresource = subresource;
+                concerns.may_match(&all, |rules| vec![rules], &request)
+            };
+            assert_eq!(kinds.map(ask), kinds.map(ask), "what is remembered is what was found");
+            kinds.map(ask)
+        };
+        assert_eq!(asked("", "pods"), [true, false, false, false, false]);
+        assert_eq!(asked("", "pods/status"), [false, true, false, false, false]);
+        assert_eq!(asked("events.k8s.io", "events"), [false, false, false, false, true]);
+    }
+}
