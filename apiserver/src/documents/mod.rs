@@ -10,6 +10,7 @@ mod tests;
 
 use std::{
     collections::HashMap,
+    fmt::Display,
     sync::{Arc, OnceLock},
 };
 
@@ -18,6 +19,7 @@ use kontiki_api::{
     status::Status,
 };
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 pub use self::document::{Document, tagged};
 use crate::{aggregation, custom, service::ApiServer};
@@ -123,11 +125,16 @@ impl Documents {
         }
         let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.turn_of_v2 } else { &self.turn };
         let (turn, served) = (Arc::clone(turn).lock_owned().await, served.clone());
-        let made = tokio::task::spawn_blocking(move || {
+        let (made, document) = oneshot::channel();
+        let work = move || {
             let _turn = turn;
-            Arc::clone(slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery()))))
-        });
-        made.await.map_err(|error| Status::internal_error(format!("the document was not made: {error}")))
+            let document = slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery())));
+            drop(made.send(Arc::clone(document)));
+        };
+        let failed = |why: &dyn Display| Status::internal_error(format!("the document was not made: {why}"));
+        // A thread of its own: the memory that it has needed goes back when it ends, and one of a pool would keep it.
+        std::thread::Builder::new().name("document".into()).spawn(work).map_err(|error| failed(&error))?;
+        document.await.map_err(|error| failed(&error))
     }
 
     fn slot(&self, name: Name, served: &Served) -> Slot {
