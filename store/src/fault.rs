@@ -28,6 +28,8 @@ pub enum Mistake {
     CleansTooMuch,
     /// A record of the log is believed whatever its checksum says.
     BelievesRecords,
+    /// A parked watch goes on behind the revision that woke it now and then.
+    LateWaking,
 }
 
 #[cfg(feature = "simulation")]

@@ -279,9 +279,7 @@ impl Session {
 
     /// Parks a watch, if it has heard all that there is for it; else it reads on.
     fn park(&mut self, id: i64, watch: Watching) {
-        let (state, position) = (&self.handle.core.state, &watch.position);
-        let (range, heard, follows) = (position.range().clone(), position.next - 1, position.follows());
-        if let Err(watch) = self.parked.park(id, range, watch, |range, last| follows && state.is_unchanged(range, heard, last)) {
+        if let Err(watch) = watch.position.clone().park(self.handle.core.state.as_ref(), &mut self.parked, id, watch) {
             self.watches.insert(id, watch);
         }
     }
@@ -290,7 +288,7 @@ impl Session {
     fn unpark(&mut self) -> i64 {
         let current = self.handle.revision();
         for (id, mut watch, revision) in self.parked.take_woken() {
-            watch.position.next = watch.position.next.max(revision);
+            watch.position.wake_at(revision);
             self.progress.reach(id, watch.position.next - 1);
             self.watches.insert(id, watch);
         }

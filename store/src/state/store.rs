@@ -220,11 +220,6 @@ impl State {
         self.recent.read().newest(key, revision)
     }
 
-    /// Whether nothing of an interval has changed after one revision and up to another, as far as is known.
-    pub(crate) fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
-        after >= to || self.recent.read().is_unchanged(range, after, to)
-    }
-
     /// The database in use.
     #[must_use]
     pub fn database(&self) -> Arc<Database> {
@@ -391,6 +386,14 @@ impl History for State {
             // The runtime ends.
             Err(_) => Err(Lost::Unreadable(Error::Stopped)),
         }
+    }
+
+    fn parking(&self) -> Option<Arc<Parking>> {
+        Some(Arc::clone(&self.parking))
+    }
+
+    fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
+        after >= to || self.recent.read().is_unchanged(range, after, to)
     }
 
     fn header(&self, revision: i64) -> pb::ResponseHeader {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use kontiki_proto::mvccpb::Event;
@@ -349,6 +350,21 @@ fn a_compaction_takes_nothing_from_a_watch_that_keeps_up() {
     let oldest = runtime.block_on(watch(newest).read()).unwrap();
     let previous = |events: &[Event]| events.last().unwrap().prev_kv.as_ref().map(|kv| kv.mod_revision);
     assert_eq!((previous(&heard.events), previous(&oldest.events)), (Some(newest - 1), None), "what was before is gone");
+}
+
+#[test]
+fn a_watch_by_itself_is_woken_by_its_own_keys_alone() {
+    let mut real = Real::new();
+    let state = real.state.clone().unwrap();
+    let mut watch = Watch::new(state.clone(), &pb::WatchCreateRequest { key: "own".into(), ..Default::default() });
+    let mut is_ready_after = |key: &'static str| {
+        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })]);
+        state.announce();
+        watch.ready().now_or_never().is_some()
+    };
+    assert_eq!(["other", "other", "own"].map(&mut is_ready_after), [false, false, true]);
+    let heard = watch.read().now_or_never().flatten().unwrap();
+    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [4]);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use kontiki_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRespo
 use kontiki_proto::mvccpb::{Event, event::EventType};
 use tokio::sync::{mpsc, watch};
 
+use self::parking::{Parked, Parking};
 use crate::error::Error;
 use crate::fault::{self, Mistake};
 use crate::limits::WATCH_QUEUE_MAX;
@@ -58,6 +59,16 @@ pub trait History: Send + Sync + 'static {
     /// one. Whoever `follows` has read everything before `from` as it came, and gets what is still in memory though it was
     /// compacted meanwhile.
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost>;
+    /// Where watches wait for their keys; without it each looks at every revision.
+    fn parking(&self) -> Option<Arc<Parking>> {
+        None
+    }
+
+    /// Whether nothing of an interval has changed after one revision and up to another, as far as that is known at once.
+    fn is_unchanged(&self, _range: &KeyRange, after: i64, to: i64) -> bool {
+        after >= to
+    }
+
     /// A response's header at a revision.
     fn header(&self, revision: i64) -> ResponseHeader;
 }
@@ -131,10 +142,17 @@ impl Position {
         self.follows
     }
 
-    /// The keys that it wants.
-    #[must_use]
-    pub fn range(&self) -> &KeyRange {
-        &self.range
+    /// Parks the watch that is here, if it has heard all that there is for it.
+    ///
+    /// # Errors
+    /// It has to read on: it comes back.
+    pub fn park<T>(&self, history: &dyn History, parked: &mut Parked<T>, id: i64, watch: T) -> Result<(), T> {
+        parked.park(id, self.range.clone(), watch, |range, last| self.follows && history.is_unchanged(range, self.next - 1, last))
+    }
+
+    /// Goes on to the revision for which it was woken: there was nothing for it before.
+    pub fn wake_at(&mut self, revision: i64) {
+        self.next = self.next.max(revision + i64::from(fault::makes(Mistake::LateWaking) && revision % 7 == 0));
     }
 
     /// Reads on, as far as `current`: wanted events, if there are any.
@@ -186,6 +204,8 @@ pub struct Watch {
     progress_notify: bool,
     position: Position,
     revision: watch::Receiver<i64>,
+    /// Where it waits, unless it wants to hear of every revision.
+    parked: Option<Parked<()>>,
 }
 
 impl Watch {
@@ -194,11 +214,21 @@ impl Watch {
         let mut revision = history.revision();
         let position = Position::new(request, *revision.borrow_and_update());
         let WatchCreateRequest { watch_id, progress_notify, .. } = *request;
-        Self { history, watch_id, progress_notify, position, revision }
+        let parked = history.parking().filter(|_| !progress_notify).map(Parked::new);
+        Self { history, watch_id, progress_notify, position, revision, parked }
     }
 
     /// Waits until there is something to read; tells whether there ever will be.
     pub async fn ready(&mut self) -> bool {
+        // It is parked still where the last wait was given up.
+        if let Some(parked) = &mut self.parked
+            && (parked.count() > 0 || self.position.park(self.history.as_ref(), parked, self.watch_id, ()).is_ok())
+        {
+            while parked.count() > 0 {
+                parked.stirred().await;
+                parked.take_woken().into_iter().for_each(|(_, (), revision)| self.position.wake_at(revision));
+            }
+        }
         let next = self.position.next;
         self.revision.wait_for(|current| *current >= next).await.is_ok()
     }

@@ -19,8 +19,9 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-use crate::check::watch::{Event, Message, Watched};
+use crate::check::watch::{Event, Message, ONE_KEY, Watched};
 use crate::disk::Disk;
+use crate::history::Key;
 use crate::network::{Network, Way, host};
 use crate::trace::Trace;
 use crate::workload::{to_entry, to_key};
@@ -33,6 +34,8 @@ pub struct Member {
     pub disk: Arc<Disk>,
     /// What a watcher on it was told, over all its runs.
     pub watched: Arc<Mutex<Watched>>,
+    /// The same of one who wants [`ONE_KEY`] alone and no progress: it is parked most of the time.
+    pub parked: Arc<Mutex<Watched>>,
     root: PathBuf,
     /// How often it was started: each run has a folder of its own.
     run: u64,
@@ -57,13 +60,24 @@ struct Running {
 }
 
 impl Member {
+    /// Whether its watchers were told all that they want up to a revision.
+    pub fn has_told(&self, revision: i64) -> bool {
+        let (all, one) = (self.watched.lock(), self.parked.lock());
+        let told = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
+        let last_of_one =
+            all.messages.iter().rev().flat_map(|message| message.events.iter().rev()).find(|event| event.key == ONE_KEY);
+        told(&all) == revision && last_of_one.is_none_or(|event| event.revision <= told(&one))
+    }
+
     /// One that never ran.
     pub fn new(number: usize, disk: Disk, root: &Path) -> Self {
-        let watched = Watched { name: format!("the watcher on member {number}"), from: 2, messages: vec![] };
+        let watcher =
+            |who: &str| Arc::new(Mutex::new(Watched { name: format!("{who} on member {number}"), from: 2, messages: vec![] }));
         Self {
             number,
             disk: Arc::new(disk),
-            watched: Arc::new(Mutex::new(watched)),
+            watched: watcher("the watcher"),
+            parked: watcher("the watcher of one key"),
             root: root.join(host(number)),
             run: 0,
             running: None,
@@ -117,14 +131,15 @@ impl Member {
         let surroundings = Surroundings { log: self.disk.clone(), dial, peers };
         let handle = Arc::new(Mutex::new(None));
         let refused = Arc::new(Mutex::new(None));
-        let (slot, refusal, watched) = (handle.clone(), refused.clone(), self.watched.clone());
+        let (slot, refusal, watched, parked) = (handle.clone(), refused.clone(), self.watched.clone(), self.parked.clone());
         runtime.spawn(async move {
             match Service::start_within(options, surroundings).await {
                 Ok(started) => {
                     trace.note(format_args!("member {number} runs"));
                     *slot.lock() = Some(started.clone());
                     tokio::spawn(follow(number, started.clone(), trace.clone()));
-                    tokio::spawn(watch(started.clone(), watched, trace));
+                    tokio::spawn(watch(started.clone(), None, watched, trace.clone()));
+                    tokio::spawn(watch(started.clone(), Some(ONE_KEY), parked, trace));
                     then(started);
                 }
                 Err(error) => {
@@ -230,19 +245,20 @@ async fn follow(number: usize, handle: Handle, trace: Arc<Trace>) {
     }
 }
 
-/// Watches all keys, from where the last run was told everything.
-async fn watch(handle: Handle, watched: Arc<Mutex<Watched>>, trace: Arc<Trace>) {
+/// Watches one key or all, from where the last run was told everything.
+async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, trace: Arc<Trace>) {
     loop {
         let next = {
             let watched = watched.lock();
             watched.messages.last().map_or(watched.from, |message| message.revision + 1)
         };
+        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| (crate::workload::key(one), "".into()));
         let request = pb::WatchCreateRequest {
-            key: "key/".into(),
-            range_end: "key0".into(),
+            key,
+            range_end,
             start_revision: next,
             prev_kv: true,
-            progress_notify: true,
+            progress_notify: one.is_none(),
             ..Default::default()
         };
         let Ok(mut stream) = handle.watch(request).await else { return };

@@ -28,23 +28,24 @@ const fn store(name: &'static str, mistake: Mistake, found_by: &'static [&'stati
 }
 
 /// All of them.
-pub const MUTATIONS: [Mutation; 12] = [
+pub const MUTATIONS: [Mutation; 13] = [
     store("stale-read", Mistake::StaleRead, &["linearizability"], 1),
     store("skipped-event", Mistake::SkippedEvent, &["watch"], 1),
     store("repeated-event", Mistake::RepeatedEvent, &["watch"], 1),
+    store("late-waking", Mistake::LateWaking, &["watch"], 1),
     // openraft's own assertions are often the first to notice.
     store("early-acknowledgement", Mistake::EarlyAcknowledgement, &["linearizability", "watch", "panic"], 21),
     store("purge-unflushed", Mistake::PurgeUnflushed, &["start", "panic"], 2),
     store("forwarded-twice", Mistake::ForwardedTwice, &["linearizability"], 1),
     store("early-expiry", Mistake::EarlyExpiry, &["lease"], 1),
     store("leader-restored", Mistake::LeaderRestored, &["linearizability", "watch", "agreement"], 10),
-    store("late-refusal", Mistake::LateRefusal, &["linearizability"], 25),
+    store("late-refusal", Mistake::LateRefusal, &["linearizability"], 31),
     store("cleans-too-much", Mistake::CleansTooMuch, &["past", "linearizability", "watch"], 3),
     store(
         "believes-records",
         Mistake::BelievesRecords,
         &["start", "linearizability", "watch", "past", "hash_kv", "agreement", "panic"],
-        119,
+        148,
     ),
     Mutation { name: "lying-disks", made: Made::LyingDisks, found_by: &["linearizability", "watch"], seed: 12 },
 ];

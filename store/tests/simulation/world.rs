@@ -301,10 +301,9 @@ impl World {
             self.step()?;
             let living = || self.members.iter().filter(|member| member.belongs && !member.gave_up());
             let revisions: Vec<i64> = living().filter_map(|member| Some(member.handle()?.revision())).collect();
-            let told = living().map(|member| member.watched.lock().messages.last().map_or(1, |last| last.revision));
             let highest = revisions.iter().copied().max().unwrap_or(1).max(self.history.last_revision());
             let all = revisions.len() == living().count() && revisions.iter().all(|revision| *revision == highest);
-            if all && self.operator.wishes.is_empty() && told.into_iter().all(|told| told == highest) {
+            if all && self.operator.wishes.is_empty() && living().all(|member| member.has_told(highest)) {
                 return Ok(highest);
             }
         }
@@ -325,6 +324,7 @@ impl World {
         for (watched, told) in watched.iter().zip(&told) {
             watch::check_against(watched, told, &truth, past.compacted)?;
         }
+        self.members.iter().try_for_each(|member| watch::check_one_key(&member.parked.lock(), &truth))?;
         let states = watch::check_history(&truth, &told, past.compacted)?;
         check::past::check(&past, &states)?;
         check::leases::check(&self.leases.lock(), &watched)?;

@@ -6,6 +6,9 @@ use std::ops::RangeInclusive;
 
 use crate::history::{Entry, Key};
 
+/// The key of watchers that want one.
+pub const ONE_KEY: Key = 0;
+
 /// What happened to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
@@ -32,7 +35,7 @@ pub struct Message {
     pub compacted: bool,
 }
 
-/// What one watcher of all keys was told, since a revision.
+/// What one watcher was told, since a revision.
 #[derive(Clone, Debug, Default)]
 pub struct Watched {
     /// Who it was.
@@ -140,6 +143,23 @@ pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i
         Some(revision) => Err(format!("watch: {} was told of revision {revision}, which nobody else knows", watched.name)),
         None => Ok(()),
     }
+}
+
+/// Checks that a watcher of [`ONE_KEY`] was told what is true of it up to where it came, and nothing else.
+pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
+    let told = check(watched)?;
+    let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
+    for (revision, events) in truth.range(..=upto).filter(|(revision, _)| !told.has_lost(**revision)) {
+        let wanted: Vec<_> = events.iter().filter(|event| event.key == ONE_KEY).map(|event| (event.key, event.entry)).collect();
+        let heard: Vec<_> = told.events.get(revision).into_iter().flatten().map(|event| (event.key, event.entry)).collect();
+        if heard != wanted {
+            return Err(format!(
+                "watch: {} was told of {heard:?} at revision {revision}, where there is {wanted:?}",
+                watched.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Replays a whole history from its beginning: no revision is skipped but those that every watcher lost to compaction, and
