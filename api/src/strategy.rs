@@ -153,6 +153,11 @@ pub trait Strategy: Send + Sync + 'static {
     /// One row: as many cells as there are [`Strategy::columns`].
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value>;
 
+    /// Paths of all that a row looks at, for kinds whose objects are many and large: no more than these are decoded for it.
+    fn shown_parts(&self) -> Option<&'static [&'static str]> {
+        None
+    }
+
     /// What rows of a table are ordered by before their names.
     fn row_rank(&self, _object: &Value) -> i64 {
         0

@@ -8,7 +8,11 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::{object::Encoded, registry::Resource, strategy::Column};
+use crate::{
+    object::{Encoded, Parts},
+    registry::Resource,
+    strategy::Column,
+};
 
 /// Kind of an object without anything but its metadata.
 pub const PARTIAL: &str = "PartialObjectMetadata";
@@ -90,7 +94,11 @@ pub fn table_pieces<'a>(
     // A definition's columns may show anything.
     let needs_owners = include == IncludeObject::Object || strategy.custom().is_some();
     let ranked = items.map(|item| {
-        let object = if needs_owners { item.value() } else { item.value_without_owners() };
+        let object = match strategy.shown_parts() {
+            _ if needs_owners => item.value(),
+            Some(shown) => item.parts(Parts::Only(&[shown])),
+            None => item.value_without_owners(),
+        };
         let written = |include| serde_json::to_vec(&row(resource, &object, now, include, group_version)).unwrap_or_default();
         let bytes = match include {
             IncludeObject::Metadata => {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     client::Client,
     error::Error,
+    metadata,
     params::{List, ListParams},
     reflector::{ObjectKey, ReflectorOptions},
     watch::{WatchEvent, WatchParams},
@@ -41,7 +42,7 @@ impl Head {
     /// # Errors
     /// It is no object with metadata.
     pub fn of(object: &[u8]) -> Result<Self, serde_json::Error> {
-        let Bare { metadata: Meta { namespace, name, resource_version } } = serde_json::from_slice(object)?;
+        let Meta { namespace, name, resource_version } = metadata::of(object)?;
         Ok(Self { key: ObjectKey { namespace, name }, resource_version })
     }
 }
@@ -83,11 +84,6 @@ struct Follower<S> {
     key: ResourceKey,
     options: ReflectorOptions,
     sink: S,
-}
-
-#[derive(Deserialize)]
-struct Bare {
-    metadata: Meta,
 }
 
 #[derive(Deserialize)]

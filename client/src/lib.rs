@@ -15,6 +15,7 @@ pub mod events;
 pub mod follow;
 pub mod https;
 pub mod leader;
+pub mod metadata;
 pub mod metrics;
 pub mod params;
 pub mod queue;

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     client::Client,
     follow::{self, Head, Sink},
+    metadata,
 };
 
 /// Namespace and name of an object; the namespace is empty where there is none.
@@ -251,7 +252,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for Painter<T> {
 
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
         let Head { key, resource_version } = Head::of(object)?;
-        let decoded = serde_json::from_slice(object);
+        let decoded = metadata::text(object).and_then(serde_json::from_str);
         if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
             && let Some(Entry { object, resource_version }) = self.picture.read().objects.get(&key)
         {

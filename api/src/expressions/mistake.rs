@@ -20,7 +20,7 @@ impl Mistake {
     /// Adds it to the mistakes of the object in which the expression stands.
     pub fn tell(&self, expression: &At<'_>, errors: &mut Errors) {
         if self.is_internal {
-            let (type_, field) = (ErrorType::Internal, expression.path.clone());
+            let (type_, field) = (ErrorType::Internal, expression.path.to_string());
             errors.push(FieldError { type_, field, value: String::new(), detail: self.words.clone() });
         } else {
             expression.invalid(&self.words, errors);

@@ -5,6 +5,7 @@
 
 use serde_json::{Value, json};
 
+pub use super::field_path::FieldPath;
 use super::{kind::Errors, validate};
 use crate::{
     field::{ErrorType, FieldError},
@@ -18,30 +19,26 @@ pub struct At<'a> {
     /// The value; null where it is absent.
     pub value: &'a Value,
     /// Path of the field, such as `spec.ports[0]`; empty for the object itself.
-    pub path: String,
+    pub path: FieldPath,
 }
 
 impl<'a> At<'a> {
     /// The object itself.
     #[must_use]
     pub fn root(object: &'a Value) -> Self {
-        Self { value: object, path: String::new() }
+        Self { value: object, path: FieldPath::ROOT }
     }
 
     /// A value at a path that the caller knows.
     #[must_use]
-    pub fn new(value: &'a Value, path: impl Into<String>) -> Self {
+    pub fn new(value: &'a Value, path: impl Into<FieldPath>) -> Self {
         Self { value, path: path.into() }
     }
 
     /// A field; steps may be joined by dots.
     #[must_use]
     pub fn get(&self, field: &str) -> Self {
-        Self { value: object::field(self.value, field), path: self.join(field) }
-    }
-
-    fn join(&self, field: &str) -> String {
-        if self.path.is_empty() { field.to_owned() } else { [&self.path, ".", field].concat() }
+        Self { value: object::field(self.value, field), path: self.path.field(field) }
     }
 
     /// Items of the list in a field.
@@ -51,16 +48,16 @@ impl<'a> At<'a> {
 
     /// Items, this value being a list.
     pub fn each(&self) -> impl Iterator<Item = Self> + use<'a> {
-        let path = if self.is_absent() { String::new() } else { self.path.clone() };
+        let path = self.path.clone();
         let list = self.value.as_array().into_iter().flatten();
-        list.enumerate().map(move |(index, value)| Self { value, path: format!("{path}[{index}]") })
+        list.enumerate().map(move |(index, value)| Self { value, path: path.index(index) })
     }
 
     /// Members of the map in a field.
     pub fn members(&self, field: &str) -> impl Iterator<Item = (&'a str, Self)> + use<'a> {
         let at = self.get(field);
         let map = at.value.as_object().into_iter().flatten();
-        map.map(move |(key, value)| (key.as_str(), Self { value, path: format!("{}[{key}]", at.path) }))
+        map.map(move |(key, value)| (key.as_str(), Self { value, path: at.path.key(key) }))
     }
 
     /// Whether there is nothing.
@@ -111,7 +108,7 @@ impl<'a> At<'a> {
 
     /// The same value, shown at another path: some of Kubernetes' messages name one beside the field.
     #[must_use]
-    pub fn shown_at(&self, path: impl Into<String>) -> Self {
+    pub fn shown_at(&self, path: impl Into<FieldPath>) -> Self {
         Self { value: self.value, path: path.into() }
     }
 
@@ -160,7 +157,7 @@ impl<'a> At<'a> {
         if self.len() > limit {
             errors.push(FieldError {
                 type_: ErrorType::TooMany,
-                field: self.path.clone(),
+                field: self.path.to_string(),
                 value: self.len().to_string(),
                 detail: format!("must have at most {limit} items"),
             });
@@ -327,7 +324,7 @@ impl<'a> At<'a> {
 
     /// A label selector; nothing is one too.
     pub fn label_selector(&self, errors: &mut Errors) {
-        validate::labels(self.value.get("matchLabels"), &format!("{}.matchLabels", self.path), errors);
+        validate::labels(self.value.get("matchLabels"), &self.path.field("matchLabels"), errors);
         for expression in self.items("matchExpressions") {
             if !expression.operands(errors) {
                 expression.get("operator").invalid("not a valid selector operator", errors);

@@ -16,6 +16,7 @@ mod core;
 mod deployment;
 mod endpoint_slice;
 mod event;
+mod field_path;
 mod flowcontrol;
 pub mod kind;
 mod lease;

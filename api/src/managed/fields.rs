@@ -210,8 +210,8 @@ fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Valu
 }
 
 /// JSON as it stands in an element: Kubernetes escapes what means something in HTML.
-pub(super) fn spelled(value: &Value) -> String {
-    let text = value.to_string();
+pub(super) fn spelled(value: &impl serde::Serialize) -> String {
+    let text = serde_json::to_string(value).unwrap_or_default();
     if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         return text;
     }
@@ -230,7 +230,7 @@ fn canonical(key: &str) -> Result<Option<String>, String> {
         "f" => Some(key.to_owned()),
         "i" => Some(format!("i:{}", content.parse::<i64>().map_err(|error| format!("{key:?}: {error}"))?)),
         "k" => Some(format!("k:{}", spelled(&Value::Object(serde_json::from_str(content).map_err(wrong)?)))),
-        "v" => Some(format!("v:{}", spelled(&serde_json::from_str(content).map_err(wrong)?))),
+        "v" => Some(format!("v:{}", spelled(&serde_json::from_str::<Value>(content).map_err(wrong)?))),
         _ => None,
     })
 }

@@ -3,7 +3,9 @@
 //! The walks of this folder see a schema only through [`Node`]. The built-in kinds' table is one implementation; a
 //! custom resource's structural schema is another: implement [`ObjectShape`] and [`ListShape`] for it.
 
-use serde_json::{Map, Value};
+use std::{borrow::Cow, collections::BTreeMap};
+
+use serde_json::Value;
 
 use super::fields::{Step, spelled};
 use crate::schema::{self, Field, Shape, Type};
@@ -131,12 +133,8 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
         _ => return Err("associative list with keys may not have non-map elements".to_owned()),
     };
     let keys = list.keys();
-    let mut found = Map::new();
-    for key in &keys {
-        if let Some(value) = members.get(*key).cloned().or_else(|| list.key_default(key)) {
-            found.insert((*key).to_owned(), value);
-        }
-    }
+    let value = |key: &str| members.get(key).map(Cow::Borrowed).or_else(|| list.key_default(key).map(Cow::Owned));
+    let found: BTreeMap<&str, Cow<'_, Value>> = keys.iter().filter_map(|key| Some((*key, value(key)?))).collect();
     if found.is_empty() {
         let names: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
         return Err(format!(
@@ -144,7 +142,7 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
             names.join(" ")
         ));
     }
-    Ok(Step::Item(format!("k:{}", spelled(&Value::Object(found)))))
+    Ok(Step::Item(["k:", &spelled(&found)].concat()))
 }
 
 impl ObjectShape for Type {

@@ -7,13 +7,14 @@ use std::{borrow::Cow, fmt};
 
 use serde::{
     Deserialize,
-    de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor},
+    de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor},
 };
 use serde_json::{Map, Value};
 
 use super::ObjectError;
 
-/// Which parts of an object are wanted. A path is a field, or a field of a field: `type`, `spec.nodeName`.
+/// Which parts of an object are wanted. A path is fields within each other, `spec.nodeName`, and goes on in each item of a
+/// list: `spec.containers.name`.
 #[derive(Clone, Copy, Debug)]
 pub enum Parts<'a> {
     /// Those at the paths of some lists.
@@ -23,13 +24,14 @@ pub enum Parts<'a> {
 }
 
 /// What is wanted of a field.
-enum Wanted {
+enum Wanted<'a> {
     Whole,
-    Partly,
+    /// Some of its fields, whose paths begin so.
+    Partly(&'a str),
     Nothing,
 }
 
-impl Parts<'_> {
+impl<'a> Parts<'a> {
     /// Decodes them.
     ///
     /// # Errors
@@ -37,17 +39,20 @@ impl Parts<'_> {
     pub fn decode(self, object: &[u8]) -> Result<Value, ObjectError> {
         let malformed = |error: &dyn fmt::Display| ObjectError::Malformed(error.to_string());
         let mut parser = serde_json::Deserializer::from_str(str::from_utf8(object).map_err(|error| malformed(&error))?);
-        let decoded = Fields { parts: self, within: None }.deserialize(&mut parser);
+        let decoded = Fields { parts: self, within: "" }.deserialize(&mut parser);
         decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
     }
 
-    fn wanted(self, within: Option<&str>, name: &str) -> Wanted {
-        let named = |path: &str| {
-            let path = within.map_or(Some(path), |outer| path.strip_prefix(outer)?.strip_prefix('.'))?;
-            match path.strip_prefix(name)? {
-                "" => Some(Wanted::Whole),
-                rest => rest.starts_with('.').then_some(Wanted::Partly),
-            }
+    /// `within` is what the paths of the fields of some object begin with: nothing, or a path and a dot.
+    fn wanted(self, within: &str, name: &str) -> Wanted<'a> {
+        let end = within.len() + name.len();
+        let named = |path: &'a str| {
+            let wanted = match path.as_bytes().get(end) {
+                None if path.len() == end => Wanted::Whole,
+                Some(b'.') => Wanted::Partly(&path[..=end]),
+                _ => return None,
+            };
+            path.strip_prefix(within)?.starts_with(name).then_some(wanted)
         };
         match self {
             Self::Only(lists) => lists.iter().copied().flatten().find_map(|path| named(path)).unwrap_or(Wanted::Nothing),
@@ -63,10 +68,11 @@ impl Parts<'_> {
 #[derive(Deserialize)]
 pub(crate) struct Name<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-/// The fields of an object, or of one of its fields.
+/// The fields of an object, or of something within it.
+#[derive(Clone, Copy)]
 struct Fields<'a> {
     parts: Parts<'a>,
-    within: Option<&'a str>,
+    within: &'a str,
 }
 
 impl<'de> DeserializeSeed<'de> for Fields<'_> {
@@ -88,12 +94,19 @@ impl<'de> Visitor<'de> for Fields<'_> {
         Ok(Value::Null)
     }
 
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        if self.within.is_empty() {
+            return Err(A::Error::invalid_type(Unexpected::Seq, &self));
+        }
+        std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
+    }
+
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut kept = Map::new();
         while let Some(Name(name)) = fields.next_key()? {
             let value = match self.parts.wanted(self.within, &name) {
                 Wanted::Whole => fields.next_value()?,
-                Wanted::Partly => fields.next_value_seed(Fields { parts: self.parts, within: Some(&name) })?,
+                Wanted::Partly(within) => fields.next_value_seed(Fields { within, ..self })?,
                 Wanted::Nothing => {
                     fields.next_value::<IgnoredAny>()?;
                     continue;
@@ -120,6 +133,12 @@ mod tests {
         assert_eq!(only, json!({"a": {"b": {"c": 1}, "d": [3]}, "e": 6, "f": null}));
         let rest = Parts::AllBut("a.b").decode(OBJECT).unwrap();
         assert_eq!(rest, json!({"a": {"bc": 2, "d": [3]}, "ab": 4, "b": 5, "e": 6, "f": null}));
+    }
+
+    #[test]
+    fn a_path_goes_on_in_each_item_of_a_list() {
+        let object = br#"{"a":{"b":[{"c":{"d":1,"e":2},"f":3},{"f":4},null]},"x":{"b":[{"c":{"d":5}}]}}"#;
+        assert_eq!(Parts::Only(&[&["a.b.c.d"]]).decode(object).unwrap(), json!({"a": {"b": [{"c": {"d": 1}}, {}, null]}}));
     }
 
     #[test]

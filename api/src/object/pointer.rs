@@ -53,7 +53,13 @@ pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 /// The part at a path of fields such as `spec.nodeName`; null where there is none.
 #[must_use]
 pub fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
-    path.split('.').fold(object, |outer, name| &outer[name])
+    // Most that checks ask for is absent, and one step away: `split` would take longer to begin than that.
+    let (mut outer, mut rest) = (object, path);
+    while let Value::Object(members) = outer {
+        let Some(dot) = rest.bytes().position(|byte| byte == b'.') else { return members.get(rest).unwrap_or(&Value::Null) };
+        (outer, rest) = (members.get(&rest[..dot]).unwrap_or(&Value::Null), &rest[dot + 1..]);
+    }
+    &Value::Null
 }
 
 #[cfg(test)]

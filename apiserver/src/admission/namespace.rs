@@ -65,7 +65,7 @@ impl Plugin for NamespaceLifecycle {
             None => Err(missing(request)),
             Some(namespace) if namespace.header.is_deleting => Err(ending(request)),
             Some(namespace) => {
-                let ending = format!("{ENDING}{}", namespace.encoded.uid());
+                let ending = [ENDING, namespace.uid()].concat();
                 request.require([Condition::Present(namespace.key.to_string()), Condition::Absent(ending)]);
                 Ok(())
             }

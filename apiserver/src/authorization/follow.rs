@@ -96,7 +96,8 @@ fn set(target: Target<'_>, cache: &ResourceCache, object: &CachedObject, there: 
     let key = &cache.resource.key;
     let (namespace, name) = (object.namespace(), object.name());
     if key.group != "rbac.authorization.k8s.io" {
-        let value = there.then(|| object.encoded.value_without_owners());
+        let has_no_node = object.field(cache.resource, "spec.nodeName") == Some("");
+        let value = (there && !has_no_node).then(|| object.encoded.parts(Graph::PARTS));
         match target {
             Target::Shared(authorizer) => authorizer.graph.write().set(key.plural, namespace, name, value.as_ref()),
             Target::Own(_, graph) => graph.set(key.plural, namespace, name, value.as_ref()),

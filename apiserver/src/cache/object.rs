@@ -42,10 +42,16 @@ struct Forms {
     protobuf: OnceLock<Option<Enveloped>>,
     /// The message of its metadata alone.
     partial: OnceLock<Option<Bytes>>,
+    uid: OnceLock<Box<str>>,
     versions: Versions,
 }
 
 impl CachedObject {
+    fn new(key: Arc<str>, is_namespaced: bool, encoded: Encoded, header: Header, fields: Box<[Box<str>]>) -> Self {
+        let (revision, served_as_stored) = (encoded.resource_version(), AtomicU32::new(0));
+        Self { key, encoded, header, fields, revision, is_namespaced, served_as_stored, forms: OnceLock::new() }
+    }
+
     /// Its name: the end of its key.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -60,6 +66,12 @@ impl CachedObject {
 
     fn forms(&self) -> &Forms {
         self.forms.get_or_init(Box::default)
+    }
+
+    /// Its UID, for whoever asks often: each create asks for that of its namespace.
+    #[must_use]
+    pub fn uid(&self) -> &str {
+        self.forms().uid.get_or_init(|| self.encoded.uid().into())
     }
 
     /// Its protobuf, as the resource has it that it is stored as. `None` for a kind that has none.
@@ -100,18 +112,14 @@ impl CachedObject {
     /// The same object with other bytes: as another version of its kind.
     #[must_use]
     pub fn with_encoded(&self, encoded: Encoded) -> Self {
-        let (key, header, fields) = (Arc::clone(&self.key), self.header.clone(), self.fields.clone());
-        let (revision, is_namespaced) = (self.revision, self.is_namespaced);
-        Self {
-            key,
-            encoded,
-            header,
-            fields,
-            revision,
-            is_namespaced,
-            served_as_stored: AtomicU32::new(0),
-            forms: OnceLock::new(),
-        }
+        Self::new(Arc::clone(&self.key), self.is_namespaced, encoded, self.header.clone(), self.fields.clone())
+    }
+
+    /// The value of a field that selectors may name; `None` where its kind has no such field.
+    #[must_use]
+    pub fn field(&self, resource: &Resource, path: &str) -> Option<&str> {
+        let position = resource.stored().strategy.selectable_fields().iter().position(|field| *field == path)?;
+        self.fields.get(position).map(|value| &**value)
     }
 
     /// Fields of custom resources change with their definition: they are read when they are asked for.
@@ -144,10 +152,7 @@ impl CachedObject {
         let value_of = |path: &str| match path {
             "metadata.name" => self.name(),
             "metadata.namespace" => self.namespace(),
-            other => {
-                let position = resource.stored().strategy.selectable_fields().iter().position(|field| *field == other);
-                position.and_then(|index| self.fields.get(index)).map_or("", |value| value)
-            }
+            other => self.field(resource, other).unwrap_or_default(),
         };
         labels.matches(&self.header.labels) && fields.matches(value_of)
     }
@@ -177,15 +182,5 @@ pub fn decode_object(
     let strategy = resource.strategy;
     let (header, parts) = Header::decode(&encoded.line(), strategy.selected_parts())?;
     let fields = strategy.selectable_fields().iter().map(|path| strategy.field_value(&parts, path).into_boxed_str()).collect();
-    let is_namespaced = resource.key.namespaced;
-    Ok(CachedObject {
-        key: key.into(),
-        encoded,
-        header,
-        fields,
-        revision,
-        is_namespaced,
-        served_as_stored: AtomicU32::new(0),
-        forms: OnceLock::new(),
-    })
+    Ok(CachedObject::new(key.into(), resource.key.namespaced, encoded, header, fields))
 }

@@ -3,11 +3,11 @@
 use std::{collections::HashSet, sync::Weak};
 
 use kontiki_api::resources::ResourceKey;
-use kontiki_client::follow::Sink;
+use kontiki_client::{follow::Sink, metadata};
 use tokio::sync::watch;
 
 use super::Collector;
-use crate::model::{Bare, Meta};
+use crate::model::Meta;
 
 /// Passes objects of one kind on to the graph.
 pub struct Ear {
@@ -27,10 +27,6 @@ impl Ear {
     }
 }
 
-fn meta(object: &[u8]) -> Result<Meta, serde_json::Error> {
-    serde_json::from_slice::<Bare>(object).map(|object| object.metadata)
-}
-
 impl Sink for Ear {
     fn begin_list(&mut self) {
         self.listed = self.has_begun.then(HashSet::new);
@@ -38,7 +34,7 @@ impl Sink for Ear {
     }
 
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let meta = meta(object)?;
+        let meta: Meta = metadata::of(object)?;
         if let Some(listed) = &mut self.listed {
             listed.insert(meta.uid.clone());
         }
@@ -49,7 +45,7 @@ impl Sink for Ear {
     }
 
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let meta = meta(object)?;
+        let meta: Meta = metadata::of(object)?;
         if let Some(collector) = self.collector.upgrade() {
             collector.hear(&self.key, |graph| graph.remove(&meta.uid));
             collector.context.departures.tell(&self.key, &meta);

@@ -16,7 +16,7 @@ use kontiki_api::{
     taint::{NO_EXECUTE, NO_SCHEDULE, Taint, Toleration, untolerated},
 };
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     Meta, Node,
@@ -217,40 +217,29 @@ fn device_claims(spec: &Value, made: &[MadeClaim]) -> Vec<Option<String>> {
 static KEYS: LazyLock<(RandomState, RandomState)> = LazyLock::new(Default::default);
 
 fn shape(metadata: &Meta, spec: &Value, device_claims: &[Option<String>], extended: &[ExtendedRequest]) -> Shape {
-    let mut relevant = serde_json::Map::new();
-    for (field, value) in spec.as_object().into_iter().flatten() {
-        let value = match field.as_str() {
-            "affinity" | "nodeSelector" | "tolerations" | "topologySpreadConstraints" | "overhead" | "resources" | "priority" => {
-                value.clone()
-            }
-            "containers" | "initContainers" => {
-                let of = |container: &Value| {
-                    json!([
-                        container["resources"]["requests"],
-                        container["restartPolicy"],
-                        container["restartPolicyRules"],
-                        container["image"],
-                        container["ports"]
-                    ])
-                };
-                value.as_array().into_iter().flatten().map(of).collect()
-            }
-            // Names of volumes for tokens differ from pod to pod and mean nothing here.
-            "volumes" => value.as_array().into_iter().flatten().filter(|volume| is_relevant(volume)).cloned().collect(),
-            _ => continue,
-        };
-        relevant.insert(field.clone(), value);
-    }
+    let list = |name: &str| spec[name].as_array().into_iter().flatten();
+    let fields = ["affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "overhead", "resources", "priority"];
+    let fields = fields.map(|field| &spec[field]);
+    let containers = ["containers", "initContainers"].map(|name| list(name).map(relevant_parts).collect::<Vec<_>>());
+    // Names of volumes for tokens differ from pod to pod and mean nothing here.
+    let volumes: Vec<&Value> = list("volumes").filter(|volume| is_relevant(volume)).collect();
     let controller = metadata.controller().map(|owner| owner.uid.as_str());
-    let volumes = || spec["volumes"].as_array().into_iter().flatten();
     // Claims that are made for one pod carry its name.
-    let name = volumes().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
+    let name = volumes.iter().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
     // Whether a claim of devices is kept for it already is another question for each pod.
     let user = (!device_claims.is_empty()).then_some(&metadata.uid);
     // A claim for extended resources says which container uses what.
     let users: Vec<&String> = extended.iter().map(|request| &request.container).collect();
-    let text = json!([metadata.namespace, metadata.labels, controller, name, relevant, device_claims, user, users]).to_string();
+    let all = (&metadata.namespace, &metadata.labels, controller, name, fields, containers, volumes, device_claims, user, users);
+    let text = serde_json::to_vec(&all).unwrap_or_default();
     (u128::from(KEYS.0.hash_one(&text)) << 64) | u128::from(KEYS.1.hash_one(&text))
+}
+
+fn relevant_parts(container: &Value) -> (&Value, [&Value; 4]) {
+    (
+        &container["resources"]["requests"],
+        ["restartPolicy", "restartPolicyRules", "image", "ports"].map(|field| &container[field]),
+    )
 }
 
 fn is_relevant(volume: &Value) -> bool {
@@ -285,7 +274,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
         pod_affinity: PodAffinity::parse(&spec["affinity"]["podAffinity"], namespace),
         pod_anti_affinity: PodAffinity::parse(&spec["affinity"]["podAntiAffinity"], namespace),
         spread: list("topologySpreadConstraints").map(|one| SpreadConstraint::parse(one, &metadata.labels)).collect(),
-        tolerations: serde_json::from_value(spec["tolerations"].clone()).unwrap_or_default(),
+        tolerations: Vec::deserialize(&spec["tolerations"]).unwrap_or_default(),
         requests: Requests::from(&pod_requests(spec)),
         score_requests: (scored.milli_cpu, scored.memory),
         host_ports: ports.filter_map(host_port).collect(),

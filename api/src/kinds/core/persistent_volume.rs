@@ -182,7 +182,7 @@ fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
 fn check_sources(spec: &At<'_>, errors: &mut Errors) {
     let mut given = SOURCES.iter().map(|kind| (*kind, spec.get(kind))).filter(|(_, source)| source.is_set());
     let Some((kind, source)) = given.next() else { return spec.required("must specify a volume type", errors) };
-    let shown = if kind == "gcePersistentDisk" { format!("{}.persistentDisk", spec.path) } else { source.path.clone() };
+    let shown = if kind == "gcePersistentDisk" { spec.path.field("persistentDisk") } else { source.path.clone() };
     sources::check(kind, &source.shown_at(shown), true, errors);
     if kind == "local" && spec.get("nodeAffinity").is_absent() {
         spec.get("nodeAffinity").required("Local volume requires node affinity", errors);

@@ -22,6 +22,30 @@ pub const COLUMNS: &[Column] = &[
     column("Readiness Gates", "string", 1, "Gates that are open, of all."),
 ];
 
+/// All that is looked at here.
+pub const SHOWN: &[&str] = &[
+    "metadata.name",
+    "metadata.creationTimestamp",
+    "metadata.deletionTimestamp",
+    "spec.containers.name",
+    "spec.initContainers.name",
+    "spec.initContainers.restartPolicy",
+    "spec.nodeName",
+    "spec.readinessGates",
+    "status.phase",
+    "status.reason",
+    "status.podIP",
+    "status.nominatedNodeName",
+    "status.conditions.type",
+    "status.conditions.status",
+    "status.conditions.reason",
+    "status.initContainerStatuses",
+    "status.containerStatuses.ready",
+    "status.containerStatuses.restartCount",
+    "status.containerStatuses.state",
+    "status.containerStatuses.lastState.terminated.finishedAt",
+];
+
 pub fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
     let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
     let restartable = items(pod, "/spec/initContainers").filter(|container| container["restartPolicy"] == "Always").count();
@@ -180,7 +204,53 @@ fn ended(state: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+
     use super::*;
+    use crate::object::Parts;
+
+    const THEN: &str = "2026-01-01T00:00:00Z";
+
+    /// Objects that have each field with one of its values, or not at all.
+    fn with(fields: Value) -> impl Strategy<Value = Value> {
+        let choice = |(name, values): (&String, &Value)| {
+            (Just(name.clone()), proptest::option::weighted(0.8, select(values.as_array().cloned().unwrap_or_default())))
+        };
+        let choices: Vec<_> = fields.as_object().into_iter().flatten().map(choice).collect();
+        choices.prop_map(|chosen| chosen.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
+    }
+
+    fn pod() -> impl Strategy<Value = Value> {
+        let ended = |code: i64, reason: &str| json!({"terminated": {"exitCode": code, "reason": reason, "finishedAt": THEN}});
+        let states = json!([{"running": {}}, {"waiting": {"reason": "Why"}}, ended(0, "Completed"), ended(1, "")]);
+        let status = json!({"name": ["a", "b"], "ready": [true], "started": [true], "restartCount": [0, 2], "state": states,
+            "lastState": states});
+        let container = json!({"name": ["a", "b"], "restartPolicy": ["Always"]});
+        let condition = json!({"type": ["PodScheduled", "Initialized", "Ready", "Gate"], "status": ["True", "False"],
+            "reason": ["SchedulingGated"]});
+        let lists = [container.clone(), container, status.clone(), status, condition].map(|item| vec(with(item), 0..3));
+        let metadata = with(json!({"name": ["p"], "creationTimestamp": [THEN], "deletionTimestamp": [THEN]}));
+        let spec = with(json!({"nodeName": ["n"], "readinessGates": [[{"conditionType": "Gate"}]]}));
+        let status = with(json!({"phase": ["Running", "Failed"], "reason": ["", "NodeLost"], "podIP": ["10.0.0.1"],
+            "nominatedNodeName": ["m"]}));
+        (metadata, spec, status, lists).prop_map(
+            |(metadata, mut spec, mut status, [init, main, of_init, of_main, conditions])| {
+                (spec["initContainers"], spec["containers"], status["conditions"]) =
+                    (init.into(), main.into(), conditions.into());
+                (status["initContainerStatuses"], status["containerStatuses"]) = (of_init.into(), of_main.into());
+                json!({"metadata": metadata, "spec": spec, "status": status})
+            },
+        )
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(1000))]
+        #[test]
+        fn the_parts_that_are_shown_make_the_row_of_the_whole(pod in pod()) {
+            let (parts, now) = (Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?, "2026-01-01T00:05:00Z".parse()?);
+            prop_assert_eq!((cells(&parts, now), row_conditions(&parts)), (cells(&pod, now), row_conditions(&pod)));
+        }
+    }
 
     #[test]
     fn the_status_column_says_what_the_pod_waits_for() {

@@ -204,22 +204,22 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
             path.quote_text("must not already exist as a path in volumeDevices", errors);
         }
         // Here and below Kubernetes leaves the number out.
-        paths::relative(&part.shown_at(format!("{}.subPath", all.path)), errors);
+        paths::relative(&part.shown_at(all.path.field("subPath")), errors);
         if !expression.is_empty() && !part.is_empty() {
             expression.invalid("subPathExpr and subPath are mutually exclusive", errors);
         }
-        paths::relative(&expression.shown_at(format!("{}.subPathExpr", all.path)), errors);
+        paths::relative(&expression.shown_at(all.path.field("subPathExpr")), errors);
         check_propagation(&mount, &all, container, errors);
     }
 }
 
 fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &mut Errors) {
-    let propagation = mount.get("mountPropagation").shown_at(format!("{}.mountPropagation", all.path));
+    let propagation = mount.get("mountPropagation").shown_at(all.path.field("mountPropagation"));
     propagation.one_of(&["Bidirectional", "HostToContainer", "None"], errors);
     if propagation.text() == "Bidirectional" && *container.get("securityContext.privileged").value != json!(true) {
         propagation.forbidden("Bidirectional mount propagation is available only to privileged containers", errors);
     }
-    let recursive = mount.get("recursiveReadOnly").shown_at(format!("{}.recursiveReadOnly", all.path));
+    let recursive = mount.get("recursiveReadOnly").shown_at(all.path.field("recursiveReadOnly"));
     recursive.one_of(&["Disabled", "Enabled", "IfPossible"], errors);
     if matches!(recursive.text(), "Enabled" | "IfPossible") {
         if *mount.get("readOnly").value != json!(true) {

@@ -61,7 +61,7 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
     check_port(&request.get("port"), errors);
     request.get("scheme").one_of(&["HTTP", "HTTPS"], errors);
     for name in request.items("httpHeaders").map(|header| header.get("name")) {
-        name.shown_at(format!("{}.httpHeaders", request.path)).judged(names::http_header, errors);
+        name.shown_at(request.path.field("httpHeaders")).judged(names::http_header, errors);
     }
 }
 

@@ -133,6 +133,10 @@ impl Strategy for PodStrategy {
         columns::cells(object, now)
     }
 
+    fn shown_parts(&self) -> Option<&'static [&'static str]> {
+        Some(columns::SHOWN)
+    }
+
     fn row_conditions(&self, object: &Value) -> Option<Value> {
         columns::row_conditions(object)
     }

@@ -117,7 +117,7 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
         selector.label_selector(errors);
     }
     for namespace in term.items("namespaces") {
-        namespace.shown_at(format!("{}.namespace", term.path)).judged(names::dns_label, errors);
+        namespace.shown_at(term.path.field("namespace")).judged(names::dns_label, errors);
     }
     check_label_keys(term, errors);
     let key = term.get("topologyKey");
@@ -196,7 +196,7 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
         }
         when.text_one_of(&["DoNotSchedule", "ScheduleAnyway"], errors);
         if pairs[index + 1..].contains(&pairs[index]) {
-            let path = format!("{}.{{topologyKey, whenUnsatisfiable}}", constraint.path);
+            let path = constraint.path.field("{topologyKey, whenUnsatisfiable}");
             At { value: &json!(format!("{{{}}}", pairs[index])), path }.duplicate(errors);
         }
         if let Some(number) = domains.number() {

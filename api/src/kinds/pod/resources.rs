@@ -191,7 +191,7 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
     let (requests, limits) = (amounts(spec.value, "requests"), amounts(spec.value, "limits"));
     for (name, wanted) in of_containers(spec.value, "requests") {
         if requests.get(&name).is_some_and(|own| *own < wanted) {
-            let at = At { path: format!("{}.requests[{name}]", own.path), value: &own.value["requests"][&name] };
+            let at = At { path: own.path.field("requests").key(&name), value: &own.value["requests"][&name] };
             at.invalid(
                 format!("must be greater than or equal to aggregate container requests of {}", shown(&name, wanted)),
                 errors,
@@ -200,7 +200,7 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
     }
     for (name, wanted) in of_containers(spec.value, "limits").into_iter().filter(|(name, _)| name.starts_with(HUGE_PAGES)) {
         if limits.get(&name).is_some_and(|own| *own < wanted) {
-            let at = At { path: format!("{}.limits[{name}]", own.path), value: &own.value["limits"][&name] };
+            let at = At { path: own.path.field("limits").key(&name), value: &own.value["limits"][&name] };
             at.invalid(
                 format!("must be greater than or equal to aggregate container limits of {}", shown(&name, wanted)),
                 errors,
@@ -210,7 +210,7 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
     for (index, container) in items(spec.value, "/containers").enumerate() {
         for (name, limit) in amounts(container, "limits") {
             if let Some(most) = limits.get(&name).filter(|most| **most < limit) {
-                let path = format!("{}.containers[{index}][{name}].limits", own.path);
+                let path = own.path.field("containers").index(index).key(&name).field("limits");
                 let detail = format!("must be less than or equal to pod limits of {}", shown(&name, *most));
                 At { value: &json!(shown(&name, limit)), path }.invalid(detail, errors);
             }

@@ -62,7 +62,7 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     check_ids(["fsGroup", "runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(), errors);
     check_ids(context.items("supplementalGroups"), errors);
     if is(spec, "shareProcessNamespace", true) && is(spec, "hostPID", true) {
-        let at = spec.get("shareProcessNamespace").shown_at(format!("{}.shareProcessNamespace", context.path));
+        let at = spec.get("shareProcessNamespace").shown_at(context.path.field("shareProcessNamespace"));
         at.invalid("ShareProcessNamespace and HostPID cannot both be enabled", errors);
     }
     check_sysctls(spec, &context, errors);

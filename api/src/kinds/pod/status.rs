@@ -54,7 +54,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         check_generation(&condition, &mut errors);
         let type_ = condition.get("type");
         if !OWN_CONDITIONS.contains(&type_.text()) {
-            type_.shown_at(format!("{}.Type", condition.path)).judged(names::qualified_name, &mut errors);
+            type_.shown_at(condition.path.field("Type")).judged(names::qualified_name, &mut errors);
         }
     }
     let nominated = status.get("nominatedNodeName");

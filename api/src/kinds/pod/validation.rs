@@ -81,7 +81,7 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     check_host_network(spec, holder, errors);
     spec.get("restartPolicy").one_of(RESTART_POLICIES, errors);
     spec.get("dnsPolicy").one_of(DNS_POLICIES, errors);
-    validate::labels(spec.value.get("nodeSelector"), &format!("{}.nodeSelector", spec.path), errors);
+    validate::labels(spec.value.get("nodeSelector"), &spec.path.field("nodeSelector"), errors);
     security::check_pod(spec, errors);
     placement::check_affinity(spec, errors);
     check_dns(spec, errors);

@@ -134,7 +134,7 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
             check_pull_policy(&source.get("pullPolicy"), errors);
         }
         "gcePersistentDisk" => {
-            sources::check(kind, &source.shown_at(format!("{}.persistentDisk", volume.path)), false, errors);
+            sources::check(kind, &source.shown_at(volume.path.field("persistentDisk")), false, errors);
         }
         _ => sources::check(kind, &source, false, errors),
     }
@@ -211,7 +211,7 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_token(token: &At<'_>, projected: &At<'_>, errors: &mut Errors) {
-    let path = token.get("path").shown_at(format!("{}.path", projected.path));
+    let path = token.get("path").shown_at(projected.path.field("path"));
     service_account::check_token_life(&token.get("expirationSeconds"), errors);
     if path.must_be_set(errors) {
         paths::not_reserved(&path, errors);

@@ -140,9 +140,8 @@ fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.items("env") {
         let (name, value) = (variable.get("name").text(), variable.get("value").text());
-        let before = format!("$({name})");
-        let builds_on = variable.get("valueFrom").is_absent() && value != before && value.contains(&before);
-        if !seen.insert(name) && !builds_on {
+        let builds_on = |before: &str| variable.get("valueFrom").is_absent() && value != before && value.contains(before);
+        if !seen.insert(name) && !builds_on(&format!("$({name})")) {
             let detail = "which may be dropped when using apply";
             found.push(format!("{}: hides previous definition of {name:?}, {detail}", variable.path));
         }
@@ -177,8 +176,8 @@ fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
     let mut named = BTreeMap::new();
     for port in ports.iter().filter(|port| !port.get("name").is_empty()) {
         let name = port.get("name").text();
-        let first: &String = named.entry(name).or_insert_with(|| port.path.clone());
-        if *first != port.path {
+        let first: &str = named.entry(name).or_insert(&*port.path);
+        if first != &*port.path {
             let detail = format!("services and probes that select ports by name will use {first}");
             found.push(format!("{}: duplicate port name {name:?} with {first}, {detail}", port.path));
         }

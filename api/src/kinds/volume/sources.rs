@@ -98,7 +98,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
             check_driver(&source.get("driver"), errors);
             let secret = source.get("nodePublishSecretRef");
             if secret.is_set() && secret.get("name").must_be_set(errors) {
-                secret.get("name").shown_at(format!("{}.name", source.path)).named(names::dns_subdomain, errors);
+                secret.get("name").shown_at(source.path.field("name")).named(names::dns_subdomain, errors);
             }
         }
         _ => {}
@@ -181,7 +181,7 @@ fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
         secret.must_have(&["name"], errors);
     }
     if initiator.is_set() {
-        check_iscsi_name(&initiator.shown_at(format!("{}.initiatorname", source.path)), lasting, errors);
+        check_iscsi_name(&initiator.shown_at(source.path.field("initiatorname")), lasting, errors);
     }
 }
 

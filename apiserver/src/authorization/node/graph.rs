@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use kontiki_api::object::Parts;
 use serde_json::Value;
 
 use super::references;
@@ -61,6 +62,15 @@ pub struct Graph {
 }
 
 impl Graph {
+    /// All that it looks at of an object.
+    pub const PARTS: Parts<'static> = Parts::Only(&[&[
+        "metadata.name",
+        "metadata.annotations",
+        "spec",
+        "status.resourceClaimStatuses",
+        "status.extendedResourceClaimStatus",
+    ]]);
+
     /// Takes in one change of a pod, volume, attachment or slice; `None` means deleted.
     pub fn set(&mut self, plural: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let kind = match plural {

@@ -1,8 +1,13 @@
 //! What leads to a node, and what does not.
 use kontiki_api::selector::FieldSelector;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
+
+/// What the graph is told of an object.
+fn parts(object: &Value) -> Option<Value> {
+    Graph::PARTS.decode(object.to_string().as_bytes()).ok()
+}
 
 fn graph() -> Graph {
     let mut graph = Graph::default();
@@ -18,10 +23,13 @@ fn graph() -> Graph {
                 {"name": "d", "ephemeral": {}},
             ],
         },
+        "status": {
+            "resourceClaimStatuses": [{"resourceClaimName": "made"}], "extendedResourceClaimStatus": {"resourceClaimName": "extended"},
+        },
     });
     let volume = json!({"spec": {"claimRef": {"namespace": "a", "name": "claim"}, "csi": {"nodeStageSecretRef": {"namespace": "s", "name": "stage"}}}});
-    graph.set("pods", "a", "p", Some(&pod));
-    graph.set("persistentvolumes", "", "volume", Some(&volume));
+    graph.set("pods", "a", "p", parts(&pod).as_ref());
+    graph.set("persistentvolumes", "", "volume", parts(&volume).as_ref());
     graph.set("volumeattachments", "", "attachment", Some(&json!({"spec": {"nodeName": "n"}})));
     graph
 }
@@ -110,7 +118,16 @@ fn what_a_pod_named_goes_with_its_last_pod() {
     graph.set("pods", "a", "q", None);
     assert!(!graph.leads_to("n", Kind::Secret, "a", "key"));
     let mirror = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}}, "spec": {"nodeName": "n", "serviceAccountName": "s"}});
-    graph.set("pods", "a", "mirror", Some(&mirror));
+    graph.set("pods", "a", "mirror", parts(&mirror).as_ref());
     assert!(!graph.leads_to("n", Kind::ServiceAccount, "a", "s"));
     assert!(graph.leads_to("n", Kind::Pod, "a", "mirror"));
+}
+
+#[test]
+fn claims_that_were_made_for_a_pod_are_found_in_its_status() {
+    let graph = graph();
+    assert_eq!(
+        ["made", "extended", "other"].map(|claim| graph.leads_to("n", Kind::ResourceClaim, "a", claim)),
+        [true, true, false]
+    );
 }

@@ -1,0 +1,119 @@
+//! The path of a field as text, for checks that carry one along with each value.
+//!
+//! A pod is looked at in a thousand places and is wrong in hardly any: paths of usual length take no memory of their own.
+
+use std::{fmt, ops::Deref};
+
+use arrayvec::ArrayString;
+
+/// Bytes of a path that are kept in place; the longest that a usual pod is asked about have some ninety.
+const SHORT_BYTES_MAX: usize = 108;
+
+/// Such as `spec.ports[0].name`; empty for the object itself.
+#[derive(Clone, Debug)]
+pub struct FieldPath(Text);
+
+#[derive(Clone, Debug)]
+enum Text {
+    Short(ArrayString<SHORT_BYTES_MAX>),
+    Long(String),
+}
+
+impl FieldPath {
+    /// That of the object itself.
+    pub const ROOT: Self = Self(Text::Short(ArrayString::new_const()));
+
+    /// That of a field.
+    #[must_use]
+    pub fn field(&self, name: &str) -> Self {
+        self.followed_by(&[if self.is_empty() { "" } else { "." }, name])
+    }
+
+    /// That of a member of a map.
+    #[must_use]
+    pub fn key(&self, key: &str) -> Self {
+        self.followed_by(&["[", key, "]"])
+    }
+
+    /// That of an item of a list.
+    #[must_use]
+    pub fn index(&self, index: usize) -> Self {
+        self.key(itoa::Buffer::new().format(index))
+    }
+
+    fn followed_by(&self, pieces: &[&str]) -> Self {
+        if let Text::Short(mut text) = self.0
+            && pieces.iter().all(|piece| text.try_push_str(piece).is_ok())
+        {
+            return Self(Text::Short(text));
+        }
+        Self(Text::Long(pieces.iter().fold(self.to_string(), |text, piece| text + piece)))
+    }
+}
+
+impl Deref for FieldPath {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        match &self.0 {
+            Text::Short(text) => text,
+            Text::Long(text) => text,
+        }
+    }
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for FieldPath {
+    fn from(text: &T) -> Self {
+        Self::ROOT.followed_by(&[text.as_ref()])
+    }
+}
+
+impl From<String> for FieldPath {
+    fn from(text: String) -> Self {
+        Self::from(&text)
+    }
+}
+
+impl AsRef<str> for FieldPath {
+    fn as_ref(&self) -> &str {
+        self
+    }
+}
+
+impl From<&FieldPath> for String {
+    fn from(path: &FieldPath) -> Self {
+        str::to_owned(path)
+    }
+}
+
+impl From<FieldPath> for String {
+    fn from(path: FieldPath) -> Self {
+        Self::from(&path)
+    }
+}
+
+impl fmt::Display for FieldPath {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_path_is_its_steps_however_long_it_gets(steps in prop::collection::vec(("[aä]{1,30}", any::<usize>()), 0..6)) {
+            let (mut path, mut expected) = (FieldPath::ROOT.field("spec"), "spec".to_owned());
+            for (name, index) in steps {
+                path = path.field(&name).index(index).key(&name);
+                expected = format!("{expected}.{name}[{index}][{name}]");
+                prop_assert_eq!(&*path, &expected);
+            }
+            prop_assert_eq!(String::from(FieldPath::from(&expected)), expected);
+        }
+    }
+}
