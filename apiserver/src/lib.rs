@@ -14,6 +14,7 @@ pub mod bootstrap;
 pub mod cache;
 mod compaction;
 pub mod component;
+pub mod cors;
 pub mod custom;
 pub mod documents;
 pub mod encryption;

@@ -211,6 +211,14 @@ pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
     with_body(code, HeaderValue::from_static("text/plain; charset=utf-8"), full(Bytes::from(text.into())))
 }
 
+/// 204.
+#[must_use]
+pub fn nothing() -> Response<Body> {
+    let mut answer = Response::new(full(Bytes::new()));
+    *answer.status_mut() = StatusCode::NO_CONTENT;
+    answer
+}
+
 /// A failure.
 #[must_use]
 pub fn status(status: &Status) -> Response<Body> {

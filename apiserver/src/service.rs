@@ -76,7 +76,8 @@ impl Options {
     /// Address that discovery tells.
     #[must_use]
     pub fn advertise_address(&self) -> String {
-        self.advertise.to_string()
+        let external = &self.settings.external_address;
+        if external.is_empty() { self.advertise.to_string() } else { external.clone() }
     }
 }
 

@@ -15,7 +15,9 @@ use crate::{
         user::Anonymous,
     },
     authorization::Authorities,
+    cors::Origins,
     kubelet, limits,
+    storage::root::Root,
 };
 
 /// The choices.
@@ -27,6 +29,12 @@ pub struct Settings {
     pub former_issuers: Vec<String>,
     /// What browsers are told in `Strict-Transport-Security`.
     pub transport_security: Option<HeaderValue>,
+    /// Whose pages may call from a browser.
+    pub origins: Origins,
+    /// Host and port that discovery tells; the advertised ones, where this is empty.
+    pub external_address: String,
+    /// What keys begin with in the store.
+    pub root: Root,
     /// Whether clients that speak nothing newer than TLS 1.2 are refused.
     pub only_tls13: bool,
     /// Where who shows nothing is let in, as `system:anonymous`.
@@ -83,6 +91,9 @@ impl Default for Settings {
             audiences: Vec::new(),
             former_issuers: Vec::new(),
             transport_security: None,
+            origins: Origins::default(),
+            external_address: String::new(),
+            root: Root::default(),
             only_tls13: false,
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,

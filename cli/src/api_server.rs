@@ -44,8 +44,8 @@ pub struct Plan {
     pub advertise: SocketAddr,
     /// Networks of Services.
     pub service_networks: ServiceNetworks,
-    /// Authority of its clients.
-    pub client_authority: PathBuf,
+    /// Authority of its clients; without it users are known by tokens alone.
+    pub client_authority: Option<PathBuf>,
     /// What it shows to its clients.
     pub certificate: Pair,
     /// What it shows instead to those who call it by other names; without any, by those in the certificate.
@@ -156,7 +156,7 @@ impl Plan {
             Signing::Here { key, others } => Some(keys(key, others)?),
             Signing::Elsewhere(_) => None,
         };
-        let client_authority = read(&self.client_authority)?;
+        let client_authority = self.client_authority.as_deref().map(read).transpose()?.unwrap_or_default();
         let front_proxy = self.front_proxy.as_ref().map(|(authority, names, headers)| {
             let authority = String::from_utf8(read(authority)?).context("authority of front proxies")?;
             anyhow::Ok(Arc::new(FrontProxy { authority, allowed_names: names.clone(), headers: headers.clone() }))
@@ -208,13 +208,14 @@ impl Prepared {
         };
         let encryption = match plan.encryption {
             Some((path, automatic_reload)) => {
-                let settings = encryption::Settings { path, automatic_reload, server: plan.name };
+                let settings =
+                    encryption::Settings { path, automatic_reload, server: plan.name, root: plan.settings.root.clone() };
                 encryption::Encryption::start(settings, &mut metrics, cancel.clone()).await?
             }
             None => encryption::Encryption::default(),
         };
         let options = service::Options {
-            kv,
+            kv: plan.settings.root.within(kv),
             advertise: plan.advertise,
             service_networks: plan.service_networks,
             service_account_keys: Arc::new(keys),
@@ -301,7 +302,7 @@ mod tests {
             entrances: server::Entrances { address, handover: None, components: vec![] },
             advertise: address,
             service_networks: ServiceNetworks::parse("10.96.0.0/16", address.ip()).unwrap(),
-            client_authority: file("ca.crt"),
+            client_authority: Some(file("ca.crt")),
             certificate: (file("apiserver.crt"), file("apiserver.key")),
             named_certificates: vec![],
             issuer: String::new(),

@@ -26,6 +26,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::storage::root::Root;
 pub use chain::Opened;
 use chain::Place;
 pub use config::{ConfigError, Rules};
@@ -40,6 +41,8 @@ pub struct Settings {
     pub automatic_reload: bool,
     /// Name of this server, for its counters.
     pub server: String,
+    /// What keys begin with in the store: a value is bound to its key.
+    pub root: Root,
 }
 
 /// Why encryption cannot begin.
@@ -63,6 +66,7 @@ struct Configured {
     rules: watch::Receiver<Arc<Rules>>,
     metrics: Metrics,
     reloads: bool,
+    root: Root,
 }
 
 impl Encryption {
@@ -92,15 +96,15 @@ impl Encryption {
             tracing::warn!(error, "a key management service is not well");
         }
         force.put(rules);
-        let encryption = Self::of(force.rules.subscribe(), metrics, settings.automatic_reload);
+        let encryption = Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);
         if settings.automatic_reload {
             tokio::spawn(reload::run(reload::Reload::new(settings.path, hash, force), shutdown));
         }
         Ok(encryption)
     }
 
-    fn of(rules: watch::Receiver<Arc<Rules>>, metrics: Metrics, reloads: bool) -> Self {
-        Self { configured: Some(Arc::new(Configured { rules, metrics, reloads })) }
+    fn of(rules: watch::Receiver<Arc<Rules>>, metrics: Metrics, reloads: bool, root: Root) -> Self {
+        Self { configured: Some(Arc::new(Configured { rules, metrics, reloads, root })) }
     }
 
     /// Wakes when another configuration is in force; never without one.
@@ -158,6 +162,7 @@ impl Encryption {
         let rules = Arc::clone(&configured.rules.borrow());
         let Some(chain) = rules.of(stored_as.group, stored_as.plural) else { return act(None) };
         let name = resources::GroupResource { group: stored_as.group.to_owned(), resource: stored_as.plural.to_owned() };
+        let key = &configured.root.stored(key);
         act(Some((chain, Place { key, resource: &name.to_string(), metrics: &configured.metrics })))
     }
 }

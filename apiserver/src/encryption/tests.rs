@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Encryption, Force, Rules, metrics, metrics::Metrics, reload::Reload};
 use crate::{
     service::{Handle, Options},
+    storage::root::Root,
     testing::{self, Answer, eventually},
 };
 
@@ -52,7 +53,7 @@ fn rules(rules: &[Value]) -> Arc<Rules> {
 /// A server with a configuration that the test can change.
 async fn server(rules: Arc<Rules>) -> (Handle, watch::Sender<Arc<Rules>>) {
     let (sender, receiver) = watch::channel(rules);
-    let encryption = Encryption::of(receiver, Metrics::new("a"), true);
+    let encryption = Encryption::of(receiver, Metrics::new("a"), true, Root::default());
     let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
     (handle, sender)
 }
@@ -81,6 +82,18 @@ async fn read(handle: &Handle, name: &str) -> Answer {
 
 fn contains(bytes: &[u8], text: &str) -> bool {
     bytes.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+#[test]
+fn a_value_is_bound_to_its_key_as_the_store_has_it() {
+    let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
+    let rules = watch::channel(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])])).1;
+    let [usual, other] =
+        [Root::default(), Root::new("/b")].map(|root| Encryption::of(rules.clone(), Metrics::new("a"), false, root));
+    let sealed = other.seal(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
+    assert!(other.open(secrets, "/registry/secrets/a/s", &sealed).is_ok());
+    assert!(usual.open(secrets, "/b/secrets/a/s", &sealed).is_ok());
+    assert!(usual.open(secrets, "/registry/secrets/a/s", &sealed).is_err());
 }
 
 #[tokio::test]
@@ -253,7 +266,7 @@ async fn what_is_encrypted_and_decrypted_is_counted() {
     let metrics = Metrics::new("a");
     let mut registry = Registry::default();
     metrics.register(&mut registry);
-    let encryption = Encryption::of(receiver, metrics, false);
+    let encryption = Encryption::of(receiver, metrics, false, Root::default());
     let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
     create(&handle, "s").await;
     assert_eq!(read(&handle, "s").await.code, StatusCode::OK);

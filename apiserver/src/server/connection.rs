@@ -26,6 +26,7 @@ use crate::{
     audit::{self, Notes},
     auth::{Authenticated, Peer, UserInfo, certificate::Clients},
     component::Component,
+    cors,
     grpc::{self, Grpc},
     request::RequestInfo,
     response::{self, Body},
@@ -162,7 +163,13 @@ impl Conversation {
             self.leaving.cancel();
         }
         let (is_head, id) = (request.method() == Method::HEAD, audit::identify(request.headers_mut()));
-        let mut answer = self.authenticated(request).await;
+        let origin = settings.origins.of(request.headers());
+        // A browser asks what it may send without saying who its user is.
+        let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
+        let mut answer = if is_preflight { response::nothing() } else { self.authenticated(request).await };
+        if let Some(origin) = origin {
+            cors::allow(answer.headers_mut(), origin);
+        }
         audit::tell(&mut answer, id);
         if let Some(value) = &settings.transport_security {
             answer.headers_mut().entry(http::header::STRICT_TRANSPORT_SECURITY).or_insert_with(|| value.clone());

@@ -11,6 +11,7 @@ pub mod cut_off;
 mod event_leases;
 pub mod keys;
 mod read;
+pub mod root;
 mod write;
 
 use std::sync::Arc;

@@ -26,7 +26,7 @@ fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<R
 }
 
 /// Aim: `kontiki apiserver` serves kubectl on somebody's etcd, with kube-apiserver's keys, and a member that dies ends
-/// nothing. Method: the keys of the cluster that is there, a store and a port of its own.
+/// nothing. Method: a store and a port of its own, keys below another root, and a user who is known by a token alone.
 pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let port = shared.cluster.port() + 100;
@@ -42,10 +42,12 @@ pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
     command.args(["apiserver", "--bind-address=127.0.0.1", "--service-cluster-ip-range=10.96.0.0/16"]);
     command.arg(format!("--etcd-servers={urls}")).arg(format!("--secure-port={port}"));
     command.arg("--service-account-issuer=https://kubernetes.default.svc.cluster.local");
-    let certificate = certificates.join("apiserver.crt");
+    command.arg("--etcd-prefix=/tenant");
+    let (certificate, tokens) = (certificates.join("apiserver.crt"), folder.path().join("tokens.csv"));
+    std::fs::write(&tokens, "secret,ann,1,system:masters\n")?;
     for (flag, file) in [
         ("cert-dir", certificates),
-        ("client-ca-file", pki.join("ca.crt")),
+        ("token-auth-file", tokens),
         ("service-account-signing-key-file", pki.join("service-account.key")),
     ] {
         command.arg(format!("--{flag}={}", file.display()));
@@ -60,21 +62,16 @@ pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
     let server = format!("--server=https://127.0.0.1:{port}");
     let current = kubectl.run(&["config", "current-context"])?;
     kubectl.run(&["config", "set-cluster", current.trim(), &server, &authority, "--embed-certs"])?;
+    kubectl.run(&["config", "set-credentials", "ann", "--token=secret"])?;
+    kubectl.run(&["config", "set-context", "--current", "--user=ann"])?;
     eventually(DEADLINE, "the server is ready", || Ok(kubectl.run(&["get", "--raw", "/readyz"]).ok()))?;
 
     let apply = |step: &str| kubectl.run_with(&["apply", "-f", "-"], &MAP.replace("STEP", step));
     ensure!(apply("one")?.contains("configmap/a created"));
     let mut etcdctl = Command::new(shared.files.join("tools/usr/bin/etcdctl"));
-    etcdctl.env("ETCDCTL_API", "3").args([
-        "--endpoints",
-        &urls,
-        "get",
-        "--prefix",
-        "--keys-only",
-        "/registry/configmaps/default/",
-    ]);
+    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &urls, "get", "--prefix", "--keys-only", "/tenant/configmaps/default/"]);
     let keys = text(&etcdctl.output()?)?;
-    ensure!(keys.trim() == "/registry/configmaps/default/a", "{keys}");
+    ensure!(keys.trim() == "/tenant/configmaps/default/a", "{keys}");
     // One of them is the one that the server asks.
     for number in 0..ports.len() {
         drop(members.remove(number));

@@ -276,7 +276,7 @@ fn plan(arguments: &Arguments, service_networks: ServiceNetworks) -> Result<Plan
         },
         advertise,
         service_networks,
-        client_authority: arguments.client_ca_file.clone(),
+        client_authority: Some(arguments.client_ca_file.clone()),
         certificate: (arguments.tls_cert_file.clone(), arguments.tls_private_key_file.clone()),
         named_certificates: Vec::new(),
         issuer: format!("https://kubernetes.default.svc.{}", arguments.cluster_domain),

@@ -15,8 +15,8 @@ use super::{FrontProxy, Tls, TlsError, server_config};
 
 /// Where authorities stand, as PEM.
 pub struct AuthorityFiles {
-    /// Who signs certificates of users.
-    pub users: PathBuf,
+    /// Who signs certificates of users, unless they are known by tokens alone.
+    pub users: Option<PathBuf>,
     /// Who signs those of front proxies, and what is known of these otherwise.
     pub front_proxy: Option<(PathBuf, Arc<FrontProxy>)>,
 }
@@ -45,7 +45,7 @@ struct Last {
 
 impl AuthorityFiles {
     fn stamps(&self) -> [Option<Stamp>; 2] {
-        [stamp(&self.users), self.front_proxy.as_ref().and_then(|(path, _)| stamp(path))]
+        [self.users.as_deref().and_then(stamp), self.front_proxy.as_ref().and_then(|(path, _)| stamp(path))]
     }
 
     fn tls(&self, serving: &Serving) -> Result<Tls, TlsError> {
@@ -54,7 +54,8 @@ impl AuthorityFiles {
             let authority = String::from_utf8_lossy(&read(path)?).into_owned();
             Ok::<_, TlsError>(Arc::new(FrontProxy { authority, ..FrontProxy::clone(known) }))
         });
-        server_config(&read(&self.users)?, front_proxy.transpose()?, serving)
+        let users = self.users.as_deref().map(read).transpose()?;
+        server_config(users.as_deref(), front_proxy.transpose()?, serving)
     }
 }
 
@@ -77,14 +78,15 @@ impl Followed {
         let mut last = self.last.lock();
         if stamps != last.stamps {
             last.stamps = stamps;
-            let path = self.files.users.display();
+            let path = self.files.users.as_deref().map(|path| tracing::field::display(path.display()));
             match self.files.tls(&self.serving) {
                 Ok(tls) => {
-                    tracing::info!(%path, "read the authorities of clients again: their files have changed");
+                    tracing::info!(path, "read the authorities of clients again: their files have changed");
                     last.tls = tls;
                 }
                 Err(error) => tracing::warn!(
-                    %path, error = &error as &dyn std::error::Error,
+                    path,
+                    error = &error as &dyn std::error::Error,
                     "the authorities of clients have changed and cannot be used; those before stay in use"
                 ),
             }

@@ -1,7 +1,5 @@
 //! What the handshake asks of a client's certificate: that the client has its key.
 
-use std::sync::Arc;
-
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::HandshakeSignatureValid,
@@ -17,12 +15,12 @@ use super::authority::Authority;
 #[derive(Debug)]
 pub(super) struct Handshake {
     /// Whom clients are told of.
-    known: Arc<Authority>,
+    known: Authority,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Handshake {
-    pub(super) fn new(known: Arc<Authority>, provider: &CryptoProvider) -> Self {
+    pub(super) fn new(known: Authority, provider: &CryptoProvider) -> Self {
         Self { known, algorithms: provider.signature_verification_algorithms }
     }
 }

@@ -52,15 +52,17 @@ pub struct Tls {
     pub config: Arc<ServerConfig>,
     /// For afterwards.
     pub clients: Clients,
-    /// Authority of users, as PEM.
+    /// Authority of users, as PEM; empty where there is none.
     pub client_authority: Arc<[u8]>,
 }
 
 /// Sorts clients by who has signed their certificates.
 #[derive(Clone)]
-pub struct Clients {
-    users: Arc<Authority>,
-    front_proxy: Option<(Arc<Authority>, Arc<FrontProxy>)>,
+pub struct Clients(Arc<Authorities>);
+
+struct Authorities {
+    users: Option<Authority>,
+    front_proxy: Option<(Authority, Arc<FrontProxy>)>,
 }
 
 /// Who is at the other end of a connection.
@@ -84,43 +86,45 @@ impl Peer {
     }
 }
 
-/// TLS 1.3 and, unless that is the least, 1.2; HTTP/2 and HTTP/1.1, client certificates where shown.
-pub fn server_config(client_ca_pem: &[u8], front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
+/// TLS 1.3 and, unless that is the least, 1.2; HTTP/2 and HTTP/1.1. Certificates of clients are asked for where there is an authority
+/// of users or of front proxies, as PEM.
+pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let users = Arc::new(Authority::new(&[client_ca_pem], &provider)?);
+    let authority = |pem: Option<&[u8]>| pem.map(|pem| Authority::new(&[pem], &provider)).transpose();
+    let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Clients are told of both authorities, for they choose their certificates by that.
-    let (any, front_proxy) = match front_proxy {
-        None => (Arc::clone(&users), None),
-        Some(front_proxy) => {
-            let pem = front_proxy.authority.as_bytes();
-            let both = Arc::new(Authority::new(&[client_ca_pem, pem], &provider)?);
-            (both, Some((Arc::new(Authority::new(&[pem], &provider)?), front_proxy)))
-        }
+    let both: Vec<&[u8]> = users.into_iter().chain(proxies).collect();
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions)?;
+    let builder = if both.is_empty() {
+        builder.with_no_client_auth()
+    } else {
+        builder.with_client_cert_verifier(Arc::new(Handshake::new(Authority::new(&both, &provider)?, &provider)))
     };
-    let handshake = Handshake::new(any, &provider);
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(versions)?
-        .with_client_cert_verifier(Arc::new(handshake))
-        .with_cert_resolver(Arc::clone(&serving.resolver));
+    let mut config = builder.with_cert_resolver(Arc::clone(&serving.resolver));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Tls { config: Arc::new(config), clients: Clients { users, front_proxy }, client_authority: client_ca_pem.into() })
+    let authorities = Authorities { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
+    Ok(Tls {
+        config: Arc::new(config),
+        clients: Clients(Arc::new(authorities)),
+        client_authority: users.unwrap_or_default().into(),
+    })
 }
 
 impl Clients {
     /// What is known of front proxies.
     #[must_use]
     pub fn front_proxy(&self) -> Option<&Arc<FrontProxy>> {
-        self.front_proxy.as_ref().map(|(_, known)| known)
+        self.0.front_proxy.as_ref().map(|(_, known)| known)
     }
 
     /// Who has shown a chain, whose key the handshake has seen.
     #[must_use]
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
         let Some((leaf, others)) = chain.split_first() else { return Peer::default() };
-        let is_user = self.users.has_signed(leaf, others, now);
-        let is_front_proxy = self.front_proxy.as_ref().is_some_and(|(authority, front_proxy)| {
+        let is_user = self.0.users.as_ref().is_some_and(|authority| authority.has_signed(leaf, others, now));
+        let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(authority, front_proxy)| {
             authority.has_signed(leaf, others, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
         // One that had ended already has no part in it.

@@ -86,7 +86,7 @@ fn a_front_proxys_certificate_names_no_user_and_a_users_makes_no_front_proxy() {
             let allowed_names = names.iter().map(|name| (*name).to_owned()).collect();
             Arc::new(FrontProxy { authority: proxies.pem.clone(), allowed_names, ..FrontProxy::default() })
         });
-        let tls = server_config(users.pem.as_bytes(), front_proxy, &serving(Arc::new(NoCertificate))).unwrap();
+        let tls = server_config(Some(users.pem.as_bytes()), front_proxy, &serving(Arc::new(NoCertificate))).unwrap();
         let peer = tls.clients.peer(&[leaf], UnixTime::now());
         (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_stranger)
     };
@@ -100,6 +100,18 @@ fn a_front_proxys_certificate_names_no_user_and_a_users_makes_no_front_proxy() {
 }
 
 #[test]
+fn without_an_authority_of_users_no_certificate_names_one() {
+    let proxies = Authority::new("proxies");
+    let front_proxy = Arc::new(FrontProxy { authority: proxies.pem.clone(), ..FrontProxy::default() });
+    for front_proxy in [None, Some(front_proxy)] {
+        let tls = server_config(None, front_proxy.clone(), &serving(Arc::new(NoCertificate))).unwrap();
+        let peer = tls.clients.peer(&[proxies.leaf("ann")], UnixTime::now());
+        assert_eq!((peer.user, peer.is_front_proxy), (None, front_proxy.is_some()));
+    }
+    assert!(server_config(Some(b""), None, &serving(Arc::new(NoCertificate))).is_err(), "an empty file is a mistake");
+}
+
+#[test]
 fn an_authority_that_is_added_counts_for_the_next_connection() {
     let (before, added) = (self::Authority::new("before"), self::Authority::new("added"));
     let folder = tempfile::tempdir().unwrap();
@@ -110,7 +122,8 @@ fn an_authority_that_is_added_counts_for_the_next_connection() {
     };
     write(&before.pem);
     let followed =
-        Followed::new(AuthorityFiles { users: users.clone(), front_proxy: None }, serving(Arc::new(NoCertificate))).unwrap();
+        Followed::new(AuthorityFiles { users: Some(users.clone()), front_proxy: None }, serving(Arc::new(NoCertificate)))
+            .unwrap();
     let is_known =
         |authority: &self::Authority| !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_stranger;
     assert_eq!((is_known(&before), is_known(&added)), (true, false));
@@ -132,7 +145,7 @@ fn a_peer_ends_with_the_first_of_its_certificates() {
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         params.signed_by(&key, &users.issuer).unwrap().der().clone()
     };
-    let tls = server_config(users.pem.as_bytes(), None, &serving(Arc::new(NoCertificate))).unwrap();
+    let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let ends = |years: &[i32]| {
         let chain: Vec<_> = years.iter().map(|year| ending(*year)).collect();
         tls.clients.peer(&chain, UnixTime::now()).ends.map(|ends| ends.to_string())
@@ -178,7 +191,7 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
     let key = KeyPair::generate().unwrap();
     let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&key).unwrap().der().clone();
     let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let tls = server_config(AUTHORITY, None, &serving(own)).unwrap();
+    let tls = server_config(Some(AUTHORITY), None, &serving(own)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(server).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -216,7 +229,7 @@ fn a_certificate_of_the_first_version_names_its_user_and_a_strangers_ends_no_han
 #[test]
 fn tls_1_2_may_be_refused() {
     let answer = |only_tls13: bool| {
-        let tls = server_config(AUTHORITY, None, &Serving { resolver: Arc::new(NoCertificate), only_tls13 }).unwrap();
+        let tls = server_config(Some(AUTHORITY), None, &Serving { resolver: Arc::new(NoCertificate), only_tls13 }).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS12]);
         let config = config.unwrap().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();

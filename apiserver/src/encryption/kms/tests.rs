@@ -72,7 +72,7 @@ async fn start(folder: &Path) -> Encryption {
     let file = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": [rule] });
     let path: PathBuf = folder.join("encryption.yaml");
     std::fs::write(&path, file.to_string()).unwrap();
-    let settings = Settings { path, automatic_reload: false, server: "a".to_owned() };
+    let settings = Settings { path, automatic_reload: false, server: "a".to_owned(), root: Default::default() };
     Encryption::start(settings, &mut Registry::default(), CancellationToken::new()).await.unwrap()
 }
 

@@ -91,3 +91,22 @@ async fn browsers_are_told_to_stay_with_tls_where_somebody_wants_that() {
     tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
     assert!(answer.contains("strict-transport-security: max-age=5\r\n"), "{answer}");
 }
+
+#[tokio::test]
+async fn pages_of_allowed_origins_may_ask_and_are_nobody_by_that() {
+    let mut options = testing::options();
+    options.settings.origins = cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
+    let server = testing::server_of(options).await;
+    let ask = async |method: &str, origin: &str| {
+        let (mut far, mut answer) = (connect(&server, Peer::default()), String::new());
+        let request = format!("{method} /api/v1/secrets HTTP/1.1\r\nhost: a\r\norigin: {origin}\r\nconnection: close\r\n\r\n");
+        far.write_all(request.as_bytes()).await.unwrap();
+        tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
+        let told =
+            [format!("access-control-allow-origin: {origin}\r\n"), "access-control-allow-credentials: true\r\n".to_owned()];
+        (answer[9..12].parse::<u16>().unwrap(), told.map(|header| answer.contains(&header)))
+    };
+    assert_eq!(ask("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
+    assert_eq!(ask("GET", "https://shop.example").await, (403, [true; 2]));
+    assert_eq!(ask("OPTIONS", "https://shop.example.org").await, (403, [false; 2]));
+}

@@ -1,5 +1,7 @@
 //! From flags to what the server is made of.
 
+mod outside;
+
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
@@ -14,6 +16,7 @@ use kontiki_apiserver::{
     auth::{front_proxy::UserHeaders, openid::Users, user::Anonymous},
     authorization::Authorities,
     server::Entrances,
+    storage::root::Root,
 };
 use kontiki_deploy::pki::{Authority, Leaf};
 use kontiki_store::ClientFiles;
@@ -111,7 +114,6 @@ impl Reader<'_> {
         let encryption = self.encryption();
         let kubelet_client = self.pair("kubelet-client-certificate", "kubelet-client-key");
         let proxy_client = self.pair("proxy-client-cert-file", "proxy-client-key-file");
-        let client_authority = self.required("client-ca-file", "users are known by their certificates");
         let signing = self.signing();
         let issuer = self.issuer();
         let (listen, advertise) = self.addresses()?;
@@ -122,7 +124,7 @@ impl Reader<'_> {
             entrances: Entrances { address: listen, handover: None, components: Vec::new() },
             advertise,
             service_networks,
-            client_authority: client_authority?,
+            client_authority: self.file("client-ca-file"),
             certificate,
             named_certificates: self.named_certificates(),
             issuer: issuer?,
@@ -169,15 +171,6 @@ impl Reader<'_> {
                 ));
             }
         }
-    }
-
-    /// Where the issuer's keys are published.
-    fn keys_uri(&mut self) -> String {
-        let uri = self.settings.text("service-account-jwks-uri").to_owned();
-        if !uri.is_empty() && !uri.starts_with("https://") {
-            self.wrong(format!("--service-account-jwks-uri requires https scheme, parsed as: {uri}"));
-        }
-        uri
     }
 
     /// Where the server listens, and where it is found.
@@ -324,9 +317,11 @@ impl Reader<'_> {
             self.wrong("--anonymous-auth cannot be set when --authentication-config says who is let in without credentials");
         }
         let of_flag = if self.settings.is_on("anonymous-auth") { Anonymous::Everywhere } else { Anonymous::Nowhere };
-        let transport_security = self.transport_security();
         let mut choices = Choices {
-            transport_security,
+            transport_security: self.transport_security(),
+            origins: self.origins(),
+            external_address: self.external_address(),
+            root: Root::new(self.settings.text("etcd-prefix")),
             only_tls13: self.settings.text("tls-min-version") == "VersionTLS13",
             audiences: self.settings.list("api-audiences"),
             former_issuers: self.settings.list("service-account-issuer").into_iter().skip(1).collect(),
@@ -353,17 +348,6 @@ impl Reader<'_> {
         let settled = [admission.settle(&mut choices), self.limits().map_or(Ok(()), |limits| limits.settle(&mut choices))];
         self.mistakes.extend(settled.into_iter().filter_map(Result::err).flatten());
         choices
-    }
-
-    /// What browsers are told of TLS.
-    fn transport_security(&mut self) -> Option<http::HeaderValue> {
-        const FLAG: &str = "strict-transport-security-directives";
-        let directives = self.settings.list(FLAG);
-        let is_known = |text: &String| text.starts_with("max-age=") || matches!(text.as_str(), "includeSubDomains" | "preload");
-        if !directives.iter().all(is_known) {
-            self.wrong(format!("--{FLAG} invalid, allowed values: max-age=expireTime, includeSubDomains, preload"));
-        }
-        if directives.is_empty() { None } else { self.value(directives.join("; ").parse(), FLAG) }
     }
 
     /// What the server does for its clients.

@@ -84,6 +84,17 @@ fn what_is_chosen_is_honoured() {
 }
 
 #[test]
+fn an_external_name_stands_in_documents() {
+    for (name, address) in [("a.example", "a.example:6443"), ("a.example:443", "a.example:443"), ("fd00::1", "[fd00::1]:6443")] {
+        let settings = given(&[&format!("--external-hostname={name}")]).unwrap().plan.settings;
+        assert_eq!(settings.external_address, address);
+        assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
+    }
+    let both = given(&["--external-hostname=a.example", "--service-account-jwks-uri=https://b/keys"]);
+    assert_eq!(both.unwrap().plan.settings.keys_uri, "https://b/keys");
+}
+
+#[test]
 fn what_changes_nothing_is_taken() {
     let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().plan;
     assert!(plan.audit.is_none(), "there is no policy");
@@ -92,7 +103,9 @@ fn what_changes_nothing_is_taken() {
 #[test]
 fn what_cannot_be_honoured_is_refused_with_a_sentence() {
     for (argument, part) in [
-        ("--etcd-prefix=/other", "keys begin with /registry"),
+        ("--etcd-servers-overrides=/events#https://a", "all objects lie in one store"),
+        ("--cors-allowed-origins=example.com", "does not pin to start/end of host"),
+        ("--cors-allowed-origins=^($", "unclosed group"),
         ("--authorization-mode=AlwaysAllow", "rules of nodes, roles and webhooks decide"),
         ("--authorization-mode=Webhook", "Webhook's authorization config file not passed"),
         ("--authorization-webhook-config-file=/none", "without mode Webhook"),

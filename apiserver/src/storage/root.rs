@@ -1,0 +1,245 @@
+//! Another beginning of keys than `/registry`: `--etcd-prefix`, by which several clusters share one store.
+//!
+//! In: requests with the keys that the rest of this server knows. Out: the same with the keys that the store has, and back.
+//! Invariant: of what lies below another root nothing is seen but its revisions.
+
+use std::{borrow::Cow, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use kontiki_proto::{
+    etcdserverpb::{self as pb, request_op::Request, response_op::Response},
+    mvccpb::KeyValue,
+};
+use kontiki_store::{
+    error::Error,
+    kv::{Kv, Leadership},
+};
+use tokio::sync::{mpsc, watch};
+
+/// What keys begin with everywhere else in this server.
+const USUAL: &str = "/registry";
+
+/// What keys begin with in the store: a slash at its beginning, and none at its end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Root(Arc<str>);
+
+impl Default for Root {
+    fn default() -> Self {
+        Self(USUAL.into())
+    }
+}
+
+impl Root {
+    /// As kube-apiserver takes it: slashes around it say nothing.
+    #[must_use]
+    pub fn new(prefix: &str) -> Self {
+        Self(prefix.split('/').filter(|step| !step.is_empty()).flat_map(|step| ["/", step]).collect::<String>().into())
+    }
+
+    /// A store in which this is the usual root.
+    #[must_use]
+    pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
+        if *self.0 == *USUAL { store } else { Arc::new(Rooted { root: self.clone(), store }) }
+    }
+
+    /// A key as the store has it, to which encrypted values are bound.
+    pub(crate) fn stored<'a>(&self, key: &'a str) -> Cow<'a, str> {
+        key.strip_prefix(USUAL).map_or(key.into(), |rest| [&self.0, rest].concat().into())
+    }
+
+    /// Makes a key and the end of its range the store's. One that is no path is shared with all: that of compactions.
+    fn send<const N: usize>(&self, keys: [&mut Bytes; N]) {
+        for key in keys {
+            if let Some(rest) = key.strip_prefix(USUAL.as_bytes()) {
+                *key = [self.0.as_bytes(), rest].concat().into();
+            }
+        }
+    }
+
+    /// Makes a key of the store this server's; empty, where it is another cluster's.
+    fn receive(&self, key: &mut Bytes) {
+        match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
+            Some(rest) => *key = [USUAL.as_bytes(), rest].concat().into(),
+            None if key.starts_with(b"/") => key.clear(),
+            None => {}
+        }
+    }
+
+    fn receive_pairs<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
+        for pair in pairs {
+            self.receive(&mut pair.key);
+            if pair.key.is_empty() {
+                pair.value.clear();
+            }
+        }
+    }
+
+    fn send_transaction(&self, transaction: &mut pb::TxnRequest) {
+        transaction.compare.iter_mut().for_each(|compare| self.send([&mut compare.key, &mut compare.range_end]));
+        for operation in transaction.success.iter_mut().chain(&mut transaction.failure) {
+            match &mut operation.request {
+                Some(Request::RequestRange(range)) => self.send([&mut range.key, &mut range.range_end]),
+                Some(Request::RequestPut(put)) => self.send([&mut put.key]),
+                Some(Request::RequestDeleteRange(range)) => self.send([&mut range.key, &mut range.range_end]),
+                Some(Request::RequestTxn(inner)) => self.send_transaction(inner),
+                None => {}
+            }
+        }
+    }
+
+    fn receive_transaction(&self, transaction: &mut pb::TxnResponse) {
+        for operation in &mut transaction.responses {
+            match &mut operation.response {
+                Some(Response::ResponseRange(range)) => self.receive_pairs(&mut range.kvs),
+                Some(Response::ResponsePut(put)) => self.receive_pairs(&mut put.prev_kv),
+                Some(Response::ResponseDeleteRange(range)) => self.receive_pairs(&mut range.prev_kvs),
+                Some(Response::ResponseTxn(inner)) => self.receive_transaction(inner),
+                None => {}
+            }
+        }
+    }
+}
+
+struct Rooted {
+    root: Root,
+    store: Arc<dyn Kv>,
+}
+
+#[async_trait]
+impl Kv for Rooted {
+    async fn range(&self, mut request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        self.root.send([&mut request.key, &mut request.range_end]);
+        let mut answer = self.store.range(request).await?;
+        self.root.receive_pairs(&mut answer.kvs);
+        Ok(answer)
+    }
+
+    async fn put(&self, mut request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
+        self.root.send([&mut request.key]);
+        let mut answer = self.store.put(request).await?;
+        self.root.receive_pairs(&mut answer.prev_kv);
+        Ok(answer)
+    }
+
+    async fn delete_range(&self, mut request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+        self.root.send([&mut request.key, &mut request.range_end]);
+        let mut answer = self.store.delete_range(request).await?;
+        self.root.receive_pairs(&mut answer.prev_kvs);
+        Ok(answer)
+    }
+
+    async fn txn(&self, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        self.root.send_transaction(&mut request);
+        let mut answer = self.store.txn(request).await?;
+        self.root.receive_transaction(&mut answer);
+        Ok(answer)
+    }
+
+    async fn watch(&self, mut request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+        self.root.send([&mut request.key, &mut request.range_end]);
+        let (root, mut answers) = (self.root.clone(), self.store.watch(request).await?);
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Some(mut answer) = tokio::select! { answer = answers.recv() => answer, () = sender.closed() => None } {
+                root.receive_pairs(answer.events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)));
+                if sender.send(answer).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(receiver)
+    }
+
+    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+        let mut answer = self.store.lease_time_to_live(request).await?;
+        answer.keys.iter_mut().for_each(|key| self.root.receive(key));
+        Ok(answer)
+    }
+
+    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+        self.store.compact(request).await
+    }
+
+    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+        self.store.lease_grant(request).await
+    }
+
+    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+        self.store.lease_revoke(request).await
+    }
+
+    async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
+        self.store.lease_keep_alive(id).await
+    }
+
+    async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
+        self.store.lease_leases().await
+    }
+
+    async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
+        self.store.member_list().await
+    }
+
+    async fn status(&self) -> Result<pb::StatusResponse, Error> {
+        self.store.status().await
+    }
+
+    async fn read_index(&self) -> Result<i64, Error> {
+        self.store.read_index().await
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.store.leadership()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use http::Method;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{auth::UserInfo, service::Options, testing};
+
+    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+    #[tokio::test]
+    async fn clusters_that_share_a_store_see_nothing_of_each_other() {
+        let store = testing::options().kv;
+        let mut servers = Vec::new();
+        for prefix in ["/registry", "/registry/a/", "b", "/bb"] {
+            let kv = Root::new(prefix).within(Arc::clone(&store));
+            servers.push((prefix, testing::server_of(Options { kv, ..testing::options() }).await));
+        }
+        let user = UserInfo::apiserver();
+        for (prefix, server) in &servers {
+            for name in ["one", "two", "gone"] {
+                let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+                assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 201);
+                assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 409);
+                let patch = json!({"data": {"of": prefix}});
+                assert_eq!(testing::call(server, &user, Method::PATCH, &format!("{MAPS}/{name}"), &patch).await.0, 200);
+            }
+            assert_eq!(testing::call(server, &user, Method::DELETE, &format!("{MAPS}/gone"), &Value::Null).await.0, 200);
+        }
+        // The usual one is the last to write: its keys are those that the others know as their own.
+        let patch = json!({"data": {"last": "yes"}});
+        let (_, last) = testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/one"), &patch).await;
+        let exact =
+            format!("?resourceVersionMatch=Exact&resourceVersion={}", last["metadata"]["resourceVersion"].as_str().unwrap());
+        testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/two"), &patch).await;
+        for (prefix, server) in &servers {
+            for query in ["", &exact] {
+                let (_, list) = testing::call(server, &user, Method::GET, &format!("{MAPS}{query}"), &Value::Null).await;
+                let seen: Vec<_> = list["items"].as_array().unwrap().iter().map(|map| &map["data"]["of"]).collect();
+                assert_eq!(seen, [prefix; 2], "{query}");
+            }
+        }
+        for root in ["/registry", "/registry/a", "/b", "/bb"] {
+            let key = format!("{root}/configmaps/default/one").into();
+            assert_eq!(store.range(pb::RangeRequest { key, ..Default::default() }).await.unwrap().count, 1, "{root}");
+        }
+    }
+}

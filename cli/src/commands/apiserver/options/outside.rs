@@ -1,0 +1,45 @@
+//! How the server is called from outside, and what it tells browsers.
+
+use std::net::Ipv6Addr;
+
+use kontiki_apiserver::cors::Origins;
+
+use super::Reader;
+
+impl Reader<'_> {
+    /// Host and port by which others call it; empty where that is its advertised address.
+    pub(super) fn external_address(&self) -> String {
+        let (host, port) = (self.settings.text("external-hostname"), self.settings.number("secure-port"));
+        match host {
+            _ if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
+            _ if host.is_empty() || host.contains(':') => host.to_owned(),
+            _ => format!("{host}:{port}"),
+        }
+    }
+
+    /// Where the issuer's keys are published; empty where that is below the issuer.
+    pub(super) fn keys_uri(&mut self) -> String {
+        let (uri, address) = (self.settings.text("service-account-jwks-uri"), self.external_address());
+        if !uri.is_empty() && !uri.starts_with("https://") {
+            self.wrong(format!("--service-account-jwks-uri requires https scheme, parsed as: {uri}"));
+        }
+        if uri.is_empty() && !address.is_empty() { format!("https://{address}/openid/v1/jwks") } else { uri.to_owned() }
+    }
+
+    /// Whose pages may call it.
+    pub(super) fn origins(&mut self) -> Origins {
+        const FLAG: &str = "cors-allowed-origins";
+        self.value(Origins::matching(&self.settings.list(FLAG)), FLAG).unwrap_or_default()
+    }
+
+    /// What browsers are told of TLS.
+    pub(super) fn transport_security(&mut self) -> Option<http::HeaderValue> {
+        const FLAG: &str = "strict-transport-security-directives";
+        let directives = self.settings.list(FLAG);
+        let is_known = |text: &String| text.starts_with("max-age=") || matches!(text.as_str(), "includeSubDomains" | "preload");
+        if !directives.iter().all(is_known) {
+            self.wrong(format!("--{FLAG} invalid, allowed values: max-age=expireTime, includeSubDomains, preload"));
+        }
+        if directives.is_empty() { None } else { self.value(directives.join("; ").parse(), FLAG) }
+    }
+}
