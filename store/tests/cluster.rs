@@ -18,6 +18,15 @@ mod common;
 mod members;
 use members::{Cluster, DEADLINE};
 
+impl Cluster {
+    /// The cluster as somebody on another machine has it.
+    fn remote(&self) -> Remote {
+        let urls: Vec<_> = self.addresses.iter().map(|(client, _)| format!("https://{client}")).collect();
+        let identity = Some((self.tls.cert.clone(), self.tls.key.clone()));
+        Remote::new(&urls, &ClientFiles { ca: self.tls.ca.clone(), identity, ..ClientFiles::default() }).unwrap()
+    }
+}
+
 fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }

@@ -3,15 +3,20 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Options, Service};
 
 mod common;
+#[path = "common/members.rs"]
+mod members;
 use common::{Running, own_address};
+use members::Cluster;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const KEYS: usize = 400;
@@ -21,6 +26,8 @@ const FLIPS: usize = 12;
 fn options(folder: &Path, ip: std::net::IpAddr) -> Options {
     let mut options = Options::new("alone", folder.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
     options.initial_cluster = vec![("alone".to_owned(), format!("http://{ip}:2380"))];
+    // So that the log cannot make good what the state has lost.
+    (options.flush_entries, options.keep_entries) = (50, 50);
     options
 }
 
@@ -38,6 +45,10 @@ fn get(number: usize) -> pb::RangeRequest {
     pb::RangeRequest { key: format!("key-{number:04}").into(), ..Default::default() }
 }
 
+fn put(number: usize) -> pb::PutRequest {
+    pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -50,12 +61,21 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The files of the state's tables, below the member's folder.
+/// The files of the state that say something, below the member's folder.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let within =
+        |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let all = within(&folder.join("state")).into_iter().flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
+    let is_read = |file: &PathBuf| {
+        let name = file.file_name().unwrap().to_string_lossy();
+        name == "CURRENT" || name.starts_with("MANIFEST") || name.ends_with(".sst")
+    };
+    all.filter(is_read).map(|file| file.strip_prefix(folder).unwrap().to_owned()).collect()
+}
+
+/// Those of them that hold keys and values.
 fn tables(folder: &Path) -> Vec<PathBuf> {
-    let states = fs::read_dir(folder.join("state")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-    let files = states.flat_map(|state| fs::read_dir(state).unwrap()).map(|entry| entry.unwrap().path());
-    let tables = files.filter(|file| file.extension().is_some_and(|extension| extension == "sst"));
-    tables.map(|file| file.strip_prefix(folder).unwrap().to_owned()).collect()
+    files(folder).into_iter().filter(|file| file.extension().is_some()).collect()
 }
 
 /// Starts a member on damaged files and asks for every key; tells whether the damage was noticed.
@@ -78,34 +98,103 @@ async fn notices(folder: &Path, ip: std::net::IpAddr) -> bool {
     refused > 0
 }
 
+/// Makes the data of a member that is alone and has all keys.
+async fn fill(folder: &Path, ip: std::net::IpAddr) {
+    let member = Running(Service::start(options(folder, ip)).await.unwrap());
+    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    for number in 0..KEYS {
+        member.put(put(number)).await.unwrap();
+    }
+    member.defragment().await.unwrap();
+    assert!(!tables(folder).is_empty(), "nothing was written into tables");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
+    fill(&whole, ip).await;
+    for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
+        let _ = fs::remove_dir_all(&damaged);
+        copy(&whole, &damaged);
+        fs::remove_file(damaged.join(&lost)).or_else(|_| fs::remove_dir_all(damaged.join(&lost))).unwrap();
+        let left = tables(&damaged);
+        // Whoever goes on has answered for every key.
+        if notices(&damaged, ip).await {
+            assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
+        } else {
+            assert!(lost.starts_with("state"), "it has forgotten who it is, or its vote: {}", lost.display());
+        }
+    }
+    let member = Running(Service::start(Options { force_new_cluster: true, ..options(&damaged, ip) }).await.unwrap());
+    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    assert_eq!(member.range(get(0)).await.unwrap().kvs[0].value, value(0));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_state_is_noticed_and_never_answered_from() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
-    {
-        let member = Running(Service::start(options(&whole, ip)).await.unwrap());
-        tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
-        for number in 0..KEYS {
-            let put = pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() };
-            member.put(put).await.unwrap();
-        }
-        member.defragment().await.unwrap();
-    }
-    let tables = tables(&whole);
-    assert!(!tables.is_empty(), "nothing was written into tables");
-    let mut noticed = 0;
-    for table in &tables {
-        let bytes = fs::read(whole.join(table)).unwrap();
+    fill(&whole, ip).await;
+    let (files, mut noticed) = (files(&whole), 0);
+    for file in &files {
+        let bytes = fs::read(whole.join(file)).unwrap();
         for flip in 0..FLIPS {
             let _ = fs::remove_dir_all(&damaged);
             copy(&whole, &damaged);
             let mut changed = bytes.clone();
             changed[bytes.len() * flip / FLIPS] ^= 1 << (flip % 8);
-            fs::write(damaged.join(table), changed).unwrap();
-            noticed += usize::from(notices(&damaged, ip).await);
+            fs::write(damaged.join(file), changed).unwrap();
+            let is_noticed = notices(&damaged, ip).await;
+            assert!(!is_noticed || !tables(&damaged).is_empty(), "{}: nothing is left to save", file.display());
+            noticed += usize::from(is_noticed);
         }
     }
-    assert!(noticed * 2 > FLIPS, "{noticed} of {} flips were noticed", tables.len() * FLIPS);
+    assert!(noticed * 2 > files.len() * FLIPS, "{noticed} of {} flips were noticed", files.len() * FLIPS);
+}
+
+/// Aim: what rots on one disk stays there. Method: the leader has a flipped bit that nobody has read, and a member needs a snapshot.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_carries_no_damage_to_another_member() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader(None).await;
+    let behind = (leader + 1) % 3;
+    cluster.stop_member(behind).await;
+    let mut keys = 0;
+    let writing = async {
+        while keys < KEYS || cluster.members.iter().flatten().any(|member| member.log_begin().unwrap() < 50) {
+            cluster.member(leader).put(put(keys)).await.unwrap();
+            keys += 1;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, writing).await.unwrap();
+    cluster.member(leader).defragment().await.unwrap();
+    let folder = cluster.folder.path().join(format!("m{leader}"));
+    let largest =
+        tables(&folder).into_iter().map(|table| folder.join(table)).max_by_key(|table| fs::metadata(table).unwrap().len());
+    let table = fs::File::options().read(true).write(true).open(largest.unwrap()).unwrap();
+    let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
+    table.read_exact_at(&mut byte, middle).unwrap();
+    table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
+
+    cluster.start_member(behind).await;
+    let (damaged, revision) = (cluster.member(leader).clone(), cluster.member(leader).revision());
+    let (healed, mut has_ended) = (cluster.member(behind).clone(), false);
+    let healing = async {
+        while healed.revision() < revision {
+            // As its process would. On a busy machine another member may lead meanwhile, and nobody notices anything.
+            if !has_ended && damaged.failed().now_or_never().is_some() {
+                cluster.stop_member(leader).await;
+                has_ended = true;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, healing).await.expect("nobody sends a whole snapshot");
+    for number in 0..keys {
+        let found = healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
+        assert_eq!(found.kvs[0].value, value(number));
+    }
 }
 
 /// The copy of the log is for etcd's tools alone.

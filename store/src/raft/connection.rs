@@ -250,6 +250,11 @@ impl RaftNetworkV2<Config> for Connection {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             answer = sending => answer,
         };
+        if answer.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
+            // If it is right this member would send it the same for ever, and another leader has to.
+            let state = self.network.state.clone();
+            drop(crate::blocking::run(move || state.examine()).await);
+        }
         let answer = answer.map_err(|status| match status.code() {
             Code::Unavailable => StreamingError::Unreachable(Unreachable::new(&status)),
             _ => StreamingError::Network(NetworkError::new(&status)),

@@ -102,7 +102,10 @@ impl PeerApi for PeerService {
         let metrics = &self.core.metrics.snapshots;
         let receiving = known.map(|member| metrics.receive(member));
         let mut parts = request.into_inner();
-        let failed = |error: super::snapshot::ReceiveError| Status::internal(error.to_string());
+        let failed = |error: super::snapshot::ReceiveError| {
+            tracing::warn!(?error, "a snapshot is refused");
+            Status::new(if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal }, error.to_string())
+        };
         let mut incoming = Incoming::new(&self.core.state, self.budget.clone(), metrics.clone()).map_err(failed)?;
         while let Some(part) = parts.message().await? {
             let stored = crate::blocking::run(move || incoming.part(part).map(|()| incoming)).await;

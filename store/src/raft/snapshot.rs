@@ -48,6 +48,14 @@ pub enum ReceiveError {
     State(#[from] StateError),
 }
 
+impl ReceiveError {
+    /// Whether the files arrived as they were sent, and are damaged.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::State(error) if error.is_damage())
+    }
+}
+
 /// A checkpoint that is being sent: part by part, as fast as they are asked for.
 pub struct Outgoing {
     folder: Passing,
@@ -188,7 +196,11 @@ impl Incoming {
         if !self.complete {
             return Err(ReceiveError::Malformed("it ends too early"));
         }
-        let memory = Database::open(self.folder.path(), &self.budget)?.load()?;
+        let database = Database::open(self.folder.path(), &self.budget)?;
+        // Checksums of parts tell of the way alone. What has rotted on the sender's disk would be on two, and end a quorum at once.
+        database.verify()?;
+        let memory = database.load()?;
+        drop(database);
         let meta = SnapshotMeta { last_log_id: memory.applied, last_membership: memory.membership };
         Ok((vote, meta, SnapshotHandle::Received(self.folder)))
     }

@@ -23,6 +23,8 @@ const VERSION: u32 = 1;
 const FILE: &str = "identity";
 /// Name of the file that is there until the first members have reached the log.
 const BEGINNING: &str = "beginning";
+/// Name of the file that is there once the member has a log, which may lie on another disk.
+const LOGGING: &str = "logging";
 
 /// Who a member is, and with whom its cluster begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,16 +38,27 @@ pub struct Begin {
 }
 
 /// Reads the identity, if there is one.
+///
+/// # Errors
+/// It is damaged, or gone though the member has run: as a new one it would go on with another's vote, or take an etcd's old data over again.
 pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
     let stored = match std::fs::read(data_dir.join(FILE)) {
         Ok(stored) => stored,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound && !data_dir.join(LOGGING).exists() => return Ok(None),
         Err(source) => return Err(StartError::Io { what: "cannot read this member's identity".to_owned(), source }),
     };
-    let identity = wire_pb::Identity::decode(stored.as_slice()).ok().filter(|identity| identity.version == VERSION);
+    let is_whole = |identity: &wire_pb::Identity| forms(identity.cluster_id, identity.member_id).contains(&stored);
+    let identity = wire_pb::Identity::decode(stored.as_slice()).ok().filter(is_whole);
     let identity =
         identity.ok_or_else(|| StartError::Options("this member's identity is damaged, or of a newer version".into()))?;
     Ok(Some(Begin { cluster_id: identity.cluster_id, member_id: identity.member_id, members: BTreeMap::new() }))
+}
+
+/// What the file may hold: the identity as it is written, and as earlier builds wrote it.
+fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
+    let bare = wire_pb::Identity { version: VERSION, cluster_id, member_id, checksum: None };
+    let checksum = Some(crc32fast::hash(&bare.encode_to_vec()));
+    [wire_pb::Identity { checksum, ..bare }, bare].map(|identity| identity.encode_to_vec())
 }
 
 /// Writes the identity of a member whose cluster begins. Until [`begun`] its next start begins it once more.
@@ -61,6 +74,18 @@ pub fn begun(data_dir: &Path) {
     drop(std::fs::remove_file(data_dir.join(BEGINNING)));
 }
 
+/// Notes that the member has a log.
+pub fn note_log(data_dir: &Path) -> Result<(), StartError> {
+    let noted = std::fs::write(data_dir.join(LOGGING), b"").and_then(|()| std::fs::File::open(data_dir)?.sync_all());
+    noted.map_err(|source| StartError::Io { what: "cannot write that this member has a log".to_owned(), source })
+}
+
+/// Whether it has had one: without it, it would forget for whom it has voted and what it has acknowledged.
+#[must_use]
+pub fn has_had_log(data_dir: &Path) -> bool {
+    data_dir.join(LOGGING).exists()
+}
+
 /// A member that comes back; with the first members of its cluster if it ended before they reached its log.
 #[must_use]
 pub fn again(options: &Options, identity: Begin) -> Begin {
@@ -72,10 +97,10 @@ pub fn again(options: &Options, identity: Begin) -> Begin {
 
 /// Writes the identity, so that a crash leaves none or a whole one.
 pub fn write(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
-    let identity = wire_pb::Identity { version: VERSION, cluster_id: begin.cluster_id, member_id: begin.member_id };
+    let [identity, _] = forms(begin.cluster_id, begin.member_id);
     let writing = || -> std::io::Result<()> {
         let temporary = data_dir.join("identity.new");
-        std::fs::write(&temporary, identity.encode_to_vec())?;
+        std::fs::write(&temporary, &identity)?;
         std::fs::File::open(&temporary)?.sync_all()?;
         std::fs::rename(&temporary, data_dir.join(FILE))?;
         std::fs::File::open(data_dir)?.sync_all()
@@ -207,6 +232,26 @@ mod tests {
         let mut token = options("a", &[("a", "http://a"), ("b", "http://b")]);
         token.initial_cluster_token = "other".into();
         assert_ne!(of_new(&token).unwrap().cluster_id, one.cluster_id);
+    }
+
+    #[test]
+    fn no_flipped_bit_makes_another_member() {
+        let (folder, begin) = (tempfile::tempdir().unwrap(), of_new(&options("a", &[("a", "http://a")])).unwrap());
+        let begin = Begin { members: BTreeMap::new(), ..begin };
+        write(folder.path(), &begin).unwrap();
+        let file = folder.path().join(FILE);
+        let whole = std::fs::read(&file).unwrap();
+        for bit in 0..whole.len() * 8 {
+            let mut damaged = whole.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(&file, damaged).unwrap();
+            assert!(read(folder.path()).is_err_and(|error| error.to_string().contains("damaged")), "{bit}");
+        }
+        let of_an_earlier_build = &whole[..whole.len() - 5];
+        for stored in [&whole, of_an_earlier_build] {
+            std::fs::write(&file, stored).unwrap();
+            assert_eq!(read(folder.path()).unwrap().as_ref(), Some(&begin));
+        }
     }
 
     #[test]

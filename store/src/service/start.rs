@@ -65,6 +65,12 @@ pub enum StartError {
     /// The log is unusable.
     #[error("cannot open the log")]
     Log(#[from] OpenError),
+    /// The member has had a log, and its directory is without one.
+    #[error(
+        "this member's log is not in {0}: mount its disk or name it with --wal-dir. If it is lost, remove the member and its data and \
+         let it join again; the last one of a cluster goes on with --force-new-cluster"
+    )]
+    LogLost(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
     State(#[from] StateError),
@@ -277,6 +283,9 @@ fn files(
             Some(device) => LogStore::over(device, metrics.clone())?,
             None => {
                 let log_dir = options.log_dir.clone().unwrap_or_else(|| options.data_dir.join("log"));
+                if identity::has_had_log(&options.data_dir) && LogStore::is_missing(&log_dir) && !options.force_new_cluster {
+                    return Err(StartError::LogLost(log_dir));
+                }
                 create(&log_dir)?;
                 once_free(|| LogStore::open(&log_dir, metrics.clone()))?
             }
@@ -311,6 +320,9 @@ fn open(
             true if begin.members.is_empty() => identity::write(&options.data_dir, &begin)?,
             true => identity::begin(&options.data_dir, &begin)?,
             false => {}
+        }
+        if !identity::has_had_log(&options.data_dir) {
+            identity::note_log(&options.data_dir)?;
         }
         let transcript = transcript(&options, identity, is_new, &log, &state);
         if options.force_new_cluster {

@@ -357,6 +357,22 @@ impl Database {
         Ok(())
     }
 
+    /// Reads all of it, so that the checksum of every block is compared. Blocks for long.
+    pub fn verify(&self) -> Result<(), StateError> {
+        for name in [KEYS, REVISIONS, LEASES, META] {
+            let mut options = rocksdb::ReadOptions::default();
+            options.set_total_order_seek(true);
+            options.fill_cache(false);
+            let mut rows = self.db.raw_iterator_cf_opt(&self.family(name)?, options);
+            rows.seek_to_first();
+            while rows.valid() {
+                rows.next();
+            }
+            rows.status()?;
+        }
+        Ok(())
+    }
+
     /// Makes a copy of the files, mostly by links.
     pub fn checkpoint(&self, path: &Path) -> Result<(), StateError> {
         Ok(rocksdb::checkpoint::Checkpoint::new(&self.db)?.create_checkpoint(path)?)

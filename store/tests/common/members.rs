@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use kontiki_store::kv::Kv;
-use kontiki_store::{ClientFiles, Handle, Options, Remote, Service, StartError, TlsFiles};
+use kontiki_store::{Handle, Options, Service, StartError, TlsFiles};
 
 use crate::common::{Running, own_address};
 
@@ -81,13 +81,6 @@ impl Cluster {
 
     pub fn member(&self, member: usize) -> &Handle {
         self.members[member].as_ref().unwrap()
-    }
-
-    /// The cluster as somebody on another machine has it.
-    pub fn remote(&self) -> Remote {
-        let urls: Vec<_> = self.addresses.iter().map(|(client, _)| format!("https://{client}")).collect();
-        let identity = Some((self.tls.cert.clone(), self.tls.key.clone()));
-        Remote::new(&urls, &ClientFiles { ca: self.tls.ca.clone(), identity, ..ClientFiles::default() }).unwrap()
     }
 
     pub fn any(&self) -> &Handle {

@@ -240,7 +240,7 @@ fn sync_folder(folder: &Path) -> Result<(), IoError> {
 }
 
 /// Numbers of the segments in order; they have no gap.
-fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
+pub(super) fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();

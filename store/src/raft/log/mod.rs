@@ -53,6 +53,12 @@ impl LogStore {
         Self::over(Arc::new(Files::open(path, metrics.clone())?), metrics)
     }
 
+    /// Whether a directory has nothing of one.
+    #[must_use]
+    pub fn is_missing(path: &Path) -> bool {
+        !path.exists() || files::sequences(path).is_ok_and(|sequences| sequences.is_empty())
+    }
+
     /// Goes on with what a device holds.
     pub fn over(device: Arc<dyn Device>, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
         let memory = Arc::new(parking_lot::Mutex::new(io::Memory::load(device.as_ref())?));

@@ -102,6 +102,15 @@ impl State {
         Passing::new(self.root.join(format!("outgoing-{:016x}", rand::random::<u64>())))
     }
 
+    /// Looks at the files as whoever gets them as a snapshot does. Where they are damaged the member ends. Blocks for long.
+    pub fn examine(&self) {
+        let copy = self.outgoing();
+        let examined = self.database().checkpoint(copy.path()).and_then(|()| Database::open(copy.path(), &self.budget)?.verify());
+        if let Err(error) = examined {
+            drop(self.unreadable(&error));
+        }
+    }
+
     /// Replaces the state by a received directory, in one step.
     pub fn install(&self, received: &Path) -> Result<(), StateError> {
         let name = format!("state-{:016x}", rand::random::<u64>());
