@@ -4,15 +4,14 @@
 //! `meta.k8s.io`. Columns and cells are the kind's strategy's; everything else is the same for all.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables>
 
-use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::{
-    object::{Encoded, Parts},
-    registry::Resource,
-    strategy::Column,
-};
+use crate::{registry::Resource, strategy::Column};
+
+mod stored;
+
+pub use stored::{Row, partial_json, partial_pieces, table_pieces};
 
 /// Kind of an object without anything but its metadata.
 pub const PARTIAL: &str = "PartialObjectMetadata";
@@ -78,69 +77,6 @@ pub fn row(resource: &Resource, object: &Value, now: Timestamp, include: Include
     let mut row = Map::from_iter([("cells".into(), strategy.cells(object, now).into()), ("object".into(), object_of_row)]);
     row.extend(strategy.row_conditions(object).map(|conditions| ("conditions".into(), conditions)));
     row.into()
-}
-
-/// The JSON of a table of stored objects, in pieces. One object is decoded at a time: all at once would take many times the room
-/// of the answer.
-pub fn table_pieces<'a>(
-    resource: &Resource,
-    group_version: &str,
-    metadata: Map<String, Value>,
-    items: impl Iterator<Item = &'a Encoded>,
-    now: Timestamp,
-    include: IncludeObject,
-) -> Vec<Bytes> {
-    let strategy = resource.stored().strategy;
-    // A definition's columns may show anything.
-    let needs_owners = include == IncludeObject::Object || strategy.custom().is_some();
-    let ranked = items.map(|item| {
-        let object = match strategy.shown_parts() {
-            _ if needs_owners => item.value(),
-            Some(shown) => item.parts(Parts::Only(&[shown])),
-            None => item.value_without_owners(),
-        };
-        let written = |include| serde_json::to_vec(&row(resource, &object, now, include, group_version)).unwrap_or_default();
-        let bytes = match include {
-            IncludeObject::Metadata => {
-                // A row's object is the last of its members.
-                let bare = written(IncludeObject::None);
-                [bare.strip_suffix(b"null}").unwrap_or_default(), &partial_json(item, group_version), b"}"].concat()
-            }
-            other => written(other),
-        };
-        (strategy.row_rank(&object), Bytes::from(bytes))
-    });
-    let mut rows: Vec<_> = ranked.collect();
-    rows.sort_by_key(|(rank, _)| *rank);
-    let (metadata, columns) = (Value::from(metadata), column_definitions(resource));
-    let head = format!(
-        r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
-    );
-    joined(head, rows.into_iter().map(|(_, row)| row))
-}
-
-/// The JSON of a list of the metadata of stored objects, in pieces.
-pub fn partial_pieces<'a>(
-    group_version: &str,
-    metadata: Map<String, Value>,
-    items: impl Iterator<Item = &'a Encoded>,
-) -> Vec<Bytes> {
-    let metadata = Value::from(metadata);
-    let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
-    joined(head, items.map(|item| partial_json(item, group_version)))
-}
-
-/// An object that ends with a list, from all before the list's first item and the items.
-fn joined(head: String, items: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
-    let separated = items.flat_map(|item| [Bytes::from_static(b","), item]).skip(1);
-    [head.into()].into_iter().chain(separated).chain([Bytes::from_static(b"]}\n")]).collect()
-}
-
-/// The JSON of a stored object without anything but its metadata.
-#[must_use]
-pub fn partial_json(object: &Encoded, group_version: &str) -> Bytes {
-    let (kind, version) = (PARTIAL.as_bytes(), group_version.as_bytes());
-    [br#"{"kind":""#, kind, br#"","apiVersion":""#, version, br#"","metadata":"#, &object.metadata(), b"}"].concat().into()
 }
 
 /// A whole table. `metadata` is the list's. In a watch, only the first event's table has columns.
@@ -214,27 +150,6 @@ mod tests {
         let table = table(schemas, "v1", Map::new(), objects.iter(), Timestamp::UNIX_EPOCH, IncludeObject::None);
         let names: Vec<_> = table["rows"].as_array().unwrap().iter().map(|row| row["cells"][0].as_str().unwrap()).collect();
         assert_eq!(names, ["b", "d", "a", "c"]);
-    }
-
-    #[test]
-    fn tables_of_stored_objects_are_those_of_decoded_ones() {
-        let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
-        let named = |name: &str, rank: i64| {
-            let metadata = json!({"name": name, "managedFields": [{"manager": "m"}], "annotations": {"a": "}\""}});
-            Encoded::from_value(&json!({"kind": "FlowSchema", "metadata": metadata, "spec": {"matchingPrecedence": rank}}), 7)
-                .unwrap()
-        };
-        let (objects, now) = ([named("a", 9000), named("b", 1)], Timestamp::UNIX_EPOCH);
-        let read = |pieces: Vec<Bytes>| serde_json::from_slice::<Value>(&pieces.concat()).unwrap();
-        for some in [&objects[..0], &objects] {
-            let values: Vec<_> = some.iter().map(Encoded::value).collect();
-            for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
-                let expected = table(schemas, "v1", Map::new(), values.iter(), now, include);
-                assert_eq!(read(table_pieces(schemas, "v1", Map::new(), some.iter(), now, include)), expected);
-            }
-            let expected: Value = values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
-            assert_eq!(read(partial_pieces("v1", Map::new(), some.iter()))["items"], expected);
-        }
     }
 
     #[test]

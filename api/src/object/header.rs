@@ -23,21 +23,24 @@ fn is_there<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error
     Option::<IgnoredAny>::deserialize(deserializer).map(|value| value.is_some())
 }
 
-/// Labels, sorted by key; one allocation for the table.
+/// What ends a key or a value among [`Labels`]. No valid one has it.
+const END: char = '\0';
+
+/// Labels, sorted by key; one allocation for all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Labels(Box<[(Box<str>, Box<str>)]>);
+pub struct Labels(Box<str>);
 
 impl Labels {
     /// Value of a label.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        let index = self.0.binary_search_by(|(name, _)| name.as_ref().cmp(key)).ok()?;
-        Some(&self.0[index].1)
+        self.iter().find(|(name, _)| *name == key).map(|(_, value)| value)
     }
 
     /// All labels in order of their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (key.as_ref(), value.as_ref()))
+        let mut words = self.0.split_terminator(END);
+        std::iter::from_fn(move || words.next().zip(words.next()))
     }
 }
 
@@ -56,12 +59,18 @@ impl<'de> Deserialize<'de> for Labels {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Labels, A::Error> {
-                let mut labels: Vec<(Box<str>, Box<str>)> = Vec::with_capacity(map.size_hint().unwrap_or(4));
+                let mut labels: Vec<(String, String)> = Vec::with_capacity(map.size_hint().unwrap_or(4));
                 while let Some(entry) = map.next_entry()? {
                     labels.push(entry);
                 }
                 labels.sort();
-                Ok(Labels(labels.into()))
+                let mut all = String::with_capacity(labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum());
+                for word in labels.iter().flat_map(|(key, value)| [key, value]) {
+                    // What was written into the store by hand must not pass for other labels.
+                    all.extend(word.chars().map(|letter| if letter == END { char::REPLACEMENT_CHARACTER } else { letter }));
+                    all.push(END);
+                }
+                Ok(Labels(all.into()))
             }
         }
         deserializer.deserialize_any(Visit)
@@ -104,6 +113,12 @@ mod tests {
                 assert_eq!(strategy.field_value(&parts, path), whole, "{path}");
             }
         }
+    }
+
+    #[test]
+    fn labels_keep_apart_whatever_they_say() {
+        let labels: Labels = serde_json::from_str(r#"{"z": "", "a": "x\u0000b\u0000y", "e": ""}"#).unwrap();
+        assert_eq!(["e", "z", "b"].map(|key| labels.get(key)), [Some(""), Some(""), None]);
     }
 
     #[test]

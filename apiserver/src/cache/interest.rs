@@ -7,15 +7,18 @@ use std::{
     collections::{HashMap, VecDeque},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
-use kontiki_api::{registry::Resource, selector::FieldSelector};
+use kontiki_api::{
+    registry::Resource,
+    selector::{FieldSelector, LabelSelector},
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use super::{object::CachedObject, resource::Change};
+use super::{labels, object::CachedObject, resource::Change};
 use crate::storage::keys;
 
 /// A position that no window has.
@@ -32,22 +35,27 @@ pub enum Interest {
     Object(String),
     /// Objects one of whose selectable fields, by its position, has this value: the pods of a node.
     Field(usize, String),
+    /// Objects that have a label with a value: the fingerprint of their namespace, empty for all, the label and the value.
+    Label(u64),
 }
 
 impl Interest {
     /// The narrowest set of objects that indexes know and that has all that a request selects.
     #[must_use]
-    pub fn of(resource: &Resource, namespace: &str, fields: &FieldSelector) -> Self {
+    pub fn of(resource: &Resource, namespace: &str, selector: &LabelSelector, fields: &FieldSelector) -> Self {
         let whole = namespace.is_empty();
         if let Some(name) = fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced) {
             return Self::Object(keys::object(resource, namespace, name));
         }
         let selectable = resource.stored().strategy.selectable_fields().iter().enumerate();
         let field = selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
-        match field {
-            Some((index, value)) => Self::Field(index, value.to_owned()),
-            None if whole => Self::Everything,
-            None => Self::Namespace(keys::collection(resource, namespace)),
+        match (field, labels::named(selector).find(|(_, values)| values.len() == 1)) {
+            (Some((index, value)), _) => Self::Field(index, value.to_owned()),
+            (None, Some((label, values))) => {
+                Self::Label(labels::fingerprint(&[if resource.key.namespaced { namespace } else { "" }, label, &values[0]]))
+            }
+            (None, None) if whole => Self::Everything,
+            (None, None) => Self::Namespace(keys::collection(resource, namespace)),
         }
     }
 
@@ -62,6 +70,7 @@ impl Interest {
             Self::Field(index, value) => {
                 [new, old].into_iter().flatten().any(|state| state.fields.get(*index).is_some_and(|field| **field == **value))
             }
+            Self::Label(wanted) => fingerprints(change).contains(wanted),
         }
     }
 }
@@ -116,6 +125,8 @@ pub(super) struct Interests {
     watchers: RwLock<HashMap<Interest, Queues>>,
     /// How many watchers watch by each selectable field, so that events look at no other fields.
     fields: RwLock<HashMap<usize, usize>>,
+    /// How many watch by a label: without them events are not looked at for labels.
+    labels: AtomicUsize,
     next: AtomicU64,
     touched: AtomicU64,
 }
@@ -127,6 +138,7 @@ impl Interests {
         if let Interest::Field(index, _) = interest {
             *self.fields.write().entry(*index).or_default() += 1;
         }
+        self.labels.fetch_add(matches!(interest, Interest::Label(_)).into(), Ordering::Relaxed);
         self.watchers.write().entry(interest.clone()).or_default().insert(name, Arc::clone(queue));
         name
     }
@@ -140,6 +152,7 @@ impl Interests {
             }
         }
         drop(watchers);
+        self.labels.fetch_sub(matches!(interest, Interest::Label(_)).into(), Ordering::Relaxed);
         if let Interest::Field(index, _) = interest {
             let mut fields = self.fields.write();
             if let Some(count) = fields.get_mut(index) {
@@ -173,6 +186,9 @@ impl Interests {
         tell(&Interest::Everything);
         tell(&Interest::Namespace(namespace_prefix(object).to_owned()));
         tell(&Interest::Object(object.key.to_string()));
+        if self.labels.load(Ordering::Relaxed) > 0 {
+            fingerprints(change).into_iter().for_each(|fingerprint| tell(&Interest::Label(fingerprint)));
+        }
         for index in self.fields.read().keys() {
             let value = |state: Option<&Arc<CachedObject>>| {
                 state.and_then(|state| state.fields.get(*index)).map(|value| value.to_string())
@@ -200,6 +216,21 @@ impl Interests {
     pub(super) fn touched(&self) -> u64 {
         self.touched.load(Ordering::Relaxed)
     }
+}
+
+/// All that [`Interest::Label`] may hold for those who want an event, each once.
+fn fingerprints(change: &Change) -> Vec<u64> {
+    let (new, old) = change.states();
+    let old = old.filter(|old| new.is_none_or(|new| new.header.labels != old.header.labels));
+    let mut all = Vec::new();
+    for state in new.into_iter().chain(old) {
+        for (label, value) in state.header.labels.iter() {
+            all.extend([state.namespace(), ""].map(|namespace| labels::fingerprint(&[namespace, label, value])));
+        }
+    }
+    all.sort_unstable();
+    all.dedup();
+    all
 }
 
 /// The object's key up to its name.

@@ -11,6 +11,7 @@
 mod decoded;
 mod feed;
 mod interest;
+mod labels;
 mod news;
 mod object;
 mod pages;

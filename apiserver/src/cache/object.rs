@@ -6,13 +6,16 @@ use std::sync::{
 };
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use kontiki_api::{
     custom::strategy::Served,
     object::{Encoded, Header, ObjectError},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
+    table::Row,
 };
+use parking_lot::Mutex;
 
 use super::versions::Versions;
 use crate::encryption::Encryption;
@@ -43,6 +46,8 @@ struct Forms {
     /// The message of its metadata alone.
     partial: OnceLock<Option<Bytes>>,
     uid: OnceLock<Box<str>>,
+    /// What the last table said of it.
+    row: Mutex<Option<Arc<Row>>>,
     versions: Versions,
 }
 
@@ -84,6 +89,14 @@ impl CachedObject {
     #[must_use]
     pub fn partial_message(&self) -> Option<Bytes> {
         self.forms().partial.get_or_init(|| protobuf::partial_message(&self.encoded.metadata())).clone()
+    }
+
+    /// Its row in a table.
+    #[must_use]
+    pub fn row(&self, resource: &Resource, now: Timestamp) -> Arc<Row> {
+        let mut kept = self.forms().row.lock();
+        kept.take_if(|row| !row.is_true(resource, now));
+        Arc::clone(kept.get_or_insert_with(|| Arc::new(Row::of(resource, &self.encoded, now))))
     }
 
     /// What the versions of its definition make of it, where that is something else than it is.

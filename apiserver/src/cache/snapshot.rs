@@ -1,11 +1,15 @@
-//! The objects of one resource at one moment, found by key, by namespace and by node without a look at the others.
+//! The objects of one resource at one moment, found by key, namespace, node and label without a look at the others.
 
 use std::{ops::Bound, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
-use kontiki_api::registry::Resource;
+use kontiki_api::{registry::Resource, selector::LabelSelector};
 
-use super::{interest::Interest, object::CachedObject};
+use super::{
+    interest::Interest,
+    labels::{self, LabelIndex, MISSES_MAX},
+    object::CachedObject,
+};
 
 /// The selectable field by which objects are indexed: each node asks for its own pods, and for its own devices.
 const NODE_NAME: &str = "spec.nodeName";
@@ -16,6 +20,7 @@ pub struct Snapshot {
     by_key: OrdMap<Arc<str>, Arc<CachedObject>>,
     /// Where the kind has [`NODE_NAME`].
     by_node: Option<Index>,
+    by_label: LabelIndex,
 }
 
 /// Keys by the value of a field. It changes only when that value does.
@@ -49,7 +54,7 @@ impl Snapshot {
     /// One without objects.
     pub(super) fn of(resource: &Resource) -> Self {
         let field = resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME);
-        Self { by_key: OrdMap::new(), by_node: field.map(|field| Index { field, entries: OrdSet::new() }) }
+        Self { by_node: field.map(|field| Index { field, entries: OrdSet::new() }), ..Self::default() }
     }
 
     /// Takes an object in; out comes the one whose place it takes.
@@ -58,6 +63,7 @@ impl Snapshot {
         if let Some(index) = &mut self.by_node {
             index.follow(&object.key, Some(object), before.as_deref());
         }
+        self.by_label.follow(&object.key, Some(object), before.as_deref());
         before
     }
 
@@ -66,6 +72,7 @@ impl Snapshot {
         if let Some(index) = &mut self.by_node {
             index.follow(&before.key, None, Some(&before));
         }
+        self.by_label.follow(&before.key, None, Some(&before));
         Some(before)
     }
 
@@ -97,9 +104,18 @@ impl Snapshot {
         self.between(prefix, &end_of(prefix))
     }
 
-    /// Those under a prefix, from a key on, among which are all that are of interest.
+    /// Those of them that a selector selects.
+    pub fn labelled<'a>(
+        &'a self,
+        prefix: &str,
+        selector: &'a LabelSelector,
+    ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
+        self.candidates(&Interest::Everything, selector, prefix, prefix).filter(|object| selector.matches(&object.header.labels))
+    }
+
+    /// Those under a prefix, from a key on, among which are all that are of interest and that a selector selects.
     #[must_use]
-    pub fn candidates<'a>(&'a self, interest: &Interest, prefix: &str, start: &str) -> Objects<'a> {
+    pub fn candidates<'a>(&'a self, interest: &Interest, selector: &'a LabelSelector, prefix: &str, start: &str) -> Objects<'a> {
         let end = end_of(prefix);
         match (interest, &self.by_node) {
             (Interest::Object(key), _) => Box::new(self.get(key).filter(|_| (start..&*end).contains(&&**key)).into_iter()),
@@ -107,8 +123,33 @@ impl Snapshot {
                 let entry = |key: &str| (Arc::from(value.as_str()), Arc::from(key));
                 Box::new(index.entries.range(entry(start)..entry(&end)).filter_map(|(_, key)| self.get(key)))
             }
+            _ if labels::named(selector).next().is_some() => Box::new(self.leaping(selector, start, end)),
             _ => Box::new(self.between(start, &end)),
         }
+    }
+
+    /// The objects between two keys, but for long runs of those that lack a label which a selector names.
+    fn leaping<'a>(
+        &'a self,
+        selector: &'a LabelSelector,
+        start: &str,
+        end: String,
+    ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
+        let (mut objects, mut misses) = (self.between(start, &end), 0);
+        std::iter::from_fn(move || {
+            let object = objects.next()?;
+            misses = if labels::has_named(object, selector) { 0 } else { misses + 1 };
+            if misses > MISSES_MAX {
+                let next = self.by_label.leap(selector, &object.key);
+                let next = next.as_deref().map_or(end.as_str(), |next| next.min(&end));
+                // It lies further on, unless fingerprints are the same by chance.
+                if next > &*object.key {
+                    objects = self.between(next, &end);
+                }
+                misses = 0;
+            }
+            Some(object)
+        })
     }
 
     fn between<'a>(&'a self, start: &str, end: &str) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
@@ -128,7 +169,7 @@ mod tests {
 
     use kontiki_api::{registry, resources::PODS};
     use proptest::prelude::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::{cache::decode_object, encryption::Encryption};
@@ -137,7 +178,12 @@ mod tests {
     const NODES: [&str; 3] = ["", "n", "n0"];
 
     fn pod(key: &str, node: &str) -> Arc<CachedObject> {
-        let stored = json!({"kind": "Pod", "apiVersion": "v1", "metadata": {}, "spec": {"nodeName": node}}).to_string();
+        labelled_pod(key, node, &json!({}))
+    }
+
+    fn labelled_pod(key: &str, node: &str, labels: &Value) -> Arc<CachedObject> {
+        let stored =
+            json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"labels": labels}, "spec": {"nodeName": node}}).to_string();
         Arc::new(decode_object(&Encryption::default(), registry::of(&PODS).unwrap(), key, &stored.into(), 1).unwrap())
     }
 
@@ -145,7 +191,49 @@ mod tests {
         (0..NAMESPACES.len(), 0..40).prop_map(|(namespace, name)| format!("/registry/pods/{}/{name}", NAMESPACES[namespace]))
     }
 
+    /// Aim: a list by labels costs what it finds. Method: count what is looked at of 5,000 pods, all with one label and two with another.
+    #[test]
+    fn pods_without_a_label_are_passed_over() {
+        let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
+        for number in 0..5000 {
+            let labels = json!({"all": "yes", "app": (number % 2500).to_string()});
+            snapshot.insert(&labelled_pod(&format!("/registry/pods/a/{number:04}"), "", &labels));
+        }
+        snapshot.insert(&labelled_pod("/registry/pods/b/beyond", "", &json!({"app": "700"})));
+        for (selector, found) in [("app=700", 2), ("all=yes,app=700", 2), ("app in (700,90),all", 4), ("app=none", 0)] {
+            let (selector, prefix) = (LabelSelector::parse(selector).unwrap(), "/registry/pods/a/");
+            assert_eq!(snapshot.labelled(prefix, &selector).count(), found, "{selector}");
+            let looked_at = snapshot.candidates(&Interest::Everything, &selector, prefix, prefix).count();
+            assert!(looked_at <= (found + 1) * (MISSES_MAX + 2), "{selector}: {looked_at}");
+        }
+    }
+
     proptest! {
+        /// Aim: leaps pass over nothing that is selected. Method: labels come, change and go, most of them rare.
+        #[test]
+        fn selectors_find_what_a_look_at_every_object_finds(
+            changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
+            start in key(),
+        ) {
+            let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
+            for (key, labels) in changes {
+                match labels {
+                    Some((x, y)) => snapshot.insert(&labelled_pod(&key, "", &json!({"x": x.to_string(), "y": y.to_string()}))),
+                    None => snapshot.remove(&key),
+                };
+            }
+            let namespace = &start[..=start.rfind('/').unwrap()];
+            for selector in ["x=1", "y=1,x=2", "x in (3,4),y=0", "x in (5,6),y!=1", "x=none", "x=1,x=2"] {
+                let selector = LabelSelector::parse(selector).unwrap();
+                let is_selected = |object: &&Arc<CachedObject>| selector.matches(&object.header.labels);
+                for (prefix, start) in [("/registry/pods/", "/registry/pods/"), (namespace, &start)] {
+                    let found = snapshot.candidates(&Interest::Everything, &selector, prefix, start).filter(is_selected);
+                    let all = snapshot.under(prefix).filter(|object| &*object.key >= start).filter(is_selected);
+                    prop_assert_eq!(found.map(|object| &object.key).collect::<Vec<_>>(), all.map(|object| &object.key).collect::<Vec<_>>());
+                }
+            }
+        }
+
         /// Aim: who asks for a node's pods or for one name gets those, and no other is looked at. Method: pods come, move and go.
         #[test]
         fn candidates_are_those_of_interest_and_no_others(
@@ -159,7 +247,7 @@ mod tests {
                     None => drop((snapshot.remove(&key), model.remove(&key))),
                 }
             }
-            let field = snapshot.by_node.as_ref().unwrap().field;
+            let (field, any) = (snapshot.by_node.as_ref().unwrap().field, LabelSelector::default());
             let interests = NODES.map(|node| Interest::Field(field, node.into())).into_iter();
             for interest in interests.chain([Interest::Object(one), Interest::Everything]) {
                 let namespace = &start[..=start.rfind('/').unwrap()];
@@ -169,7 +257,7 @@ mod tests {
                         Interest::Object(wanted) => wanted == *key,
                         _ => true,
                     };
-                    let found: Vec<&str> = snapshot.candidates(&interest, prefix, start).map(|object| &*object.key).collect();
+                    let found: Vec<&str> = snapshot.candidates(&interest, &any, prefix, start).map(|object| &*object.key).collect();
                     prop_assert_eq!(found, model.iter().filter(is_wanted).map(|(key, _)| key.as_str()).collect::<Vec<_>>());
                 }
             }

@@ -1,7 +1,7 @@
 //! Objects in the form and encoding that the client asked for.
 //!
-//! What is asked for most, an object's own JSON, is the cache's own bytes; its protobuf is made on first use and kept
-//! beside them. Metadata alone is cut out of them. Everything else is decoded, and made for the one answer.
+//! What is asked for most, an object's own JSON, is the cache's own bytes; its protobuf and its row in a table are made on first use
+//! and kept beside them. Metadata alone is cut out of them. Everything else is decoded, and made for the one answer.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -182,7 +182,9 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
         Form::Object => json_pieces(resource, page),
         Form::Partial(version) => table::partial_pieces(&meta_version(version), metadata, objects),
         Form::Table(version) => {
-            table::table_pieces(resource, &meta_version(version), metadata, objects, Timestamp::now(), include)
+            let now = Timestamp::now();
+            let rows = page.objects.iter().map(|object| (&object.encoded, object.row(resource, now)));
+            table::table_pieces(resource, &meta_version(version), metadata, rows, include)
         }
     };
     if accepted.pretty || accepted.encoding == Encoding::Yaml {

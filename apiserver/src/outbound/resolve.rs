@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use kontiki_api::{
     registry,
     resources::{ENDPOINT_SLICES, SERVICES},
+    selector::{LabelSelector, Requirement},
 };
 use serde_json::Value;
 
@@ -70,8 +71,8 @@ pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
         return Vec::new();
     };
     let snapshot = cache.snapshot();
-    let own = snapshot.under(&keys::collection(resource, namespace));
-    own.filter(|slice| slice.header.labels.get(SERVICE_NAME_LABEL) == Some(service)).map(|slice| slice.encoded.value()).collect()
+    let selector = LabelSelector::new(vec![Requirement::In(SERVICE_NAME_LABEL.to_owned(), vec![service.to_owned()])]);
+    snapshot.labelled(&keys::collection(resource, namespace), &selector).map(|slice| slice.encoded.value()).collect()
 }
 
 #[cfg(test)]

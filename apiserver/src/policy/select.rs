@@ -125,8 +125,7 @@ fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Req
     let found: Vec<Value> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
         let snapshot = cache.snapshot();
-        let own = snapshot.under(&keys::collection(resource, &namespace));
-        own.filter(|object| selector.matches(&object.header.labels)).map(|object| object.encoded.value()).collect()
+        snapshot.labelled(&keys::collection(resource, &namespace), &selector).map(|object| object.encoded.value()).collect()
     } else {
         cache.get(&keys::object(resource, &namespace, &name)).map(|object| object.encoded.value()).into_iter().collect()
     };

@@ -214,10 +214,10 @@ impl Storage {
         snapshot: &Snapshot,
         revision: i64,
     ) -> Page {
-        let interest = Interest::of(resource, &options.namespace, &options.fields);
+        let interest = Interest::of(resource, &options.namespace, &options.labels, &options.fields);
         let is_selected =
             |object: &&Arc<CachedObject>| options.selects_all() || object.selected(resource, &options.labels, &options.fields);
-        let mut selected = snapshot.candidates(&interest, prefix, start).filter(is_selected).peekable();
+        let mut selected = snapshot.candidates(&interest, &options.labels, prefix, start).filter(is_selected).peekable();
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut page = Page { objects: selected.by_ref().take(limit).cloned().collect(), revision, ..Page::default() };
         let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else { return page };

@@ -2,7 +2,10 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::{cache::decode_object, encryption::Encryption};
-use kontiki_api::registry;
+use kontiki_api::{
+    registry,
+    selector::{FieldSelector, LabelSelector},
+};
 
 fn cache() -> ResourceCache {
     ResourceCache::new(registry::find("", "v1", "configmaps").unwrap(), "/registry/configmaps/".into())
@@ -90,6 +93,30 @@ fn a_write_touches_the_watchers_that_want_it() {
     drop(watchers);
     pod("n8", 3);
     assert_eq!(cache.watchers_told(), 3);
+}
+
+/// Aim: the same for who selects by a label. Method: a thousand values are watched in a namespace, one of them everywhere and elsewhere.
+#[test]
+fn a_write_touches_the_watchers_of_its_labels() {
+    let cache = Arc::new(cache());
+    let watch = |namespace: &str, selector: &str, revision: i64| {
+        let selector = LabelSelector::parse(selector).unwrap();
+        cache.subscribe(Interest::of(cache.resource, namespace, &selector, &FieldSelector::default()), revision).unwrap()
+    };
+    let put = |app: &str, revision: i64| {
+        let stored = serde_json::json!({"metadata": {"labels": {"app": app, "tier": "web"}}}).to_string().into();
+        cache.put(decode_object(&Encryption::default(), cache.resource, "/registry/configmaps/a/x", &stored, revision).unwrap());
+    };
+    let watchers: Vec<_> = (0..1000).map(|app| watch("a", &format!("tier,app={app}"), 0)).collect();
+    let [everywhere, elsewhere, tier] =
+        [("", "app=7"), ("b", "app=7"), ("a", "tier=web")].map(|(namespace, selector)| watch(namespace, selector, 0));
+    put("7", 1);
+    assert_eq!(cache.watchers_told(), 3);
+    put("8", 2);
+    cache.delete("/registry/configmaps/a/x", 3);
+    assert_eq!([&watchers[7], &watchers[8], &watchers[9]].map(taken), [vec![1, 2], vec![2, 3], vec![]]);
+    assert_eq!([&everywhere, &elsewhere, &tier].map(taken), [vec![1, 2], vec![], vec![1, 2, 3]]);
+    assert_eq!(taken(&watch("a", "app=7", 1)), [2], "who comes later finds it in the window");
 }
 
 #[test]

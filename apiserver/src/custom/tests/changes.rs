@@ -89,3 +89,20 @@ async fn each_version_of_an_object_is_made_once() {
         assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "what is served as it is stored takes no more room");
     }
 }
+
+#[tokio::test]
+async fn tables_show_objects_and_columns_as_they_are_now() {
+    let handle = established().await;
+    let mut columns = definition()["spec"].take();
+    ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+    let cells = async || {
+        let table = send(&handle, Method::GET, FOOS, &[("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")], "").await;
+        table.json()["rows"][0]["cells"].take()
+    };
+    assert_eq!(cells().await, json!(["a", 1]));
+    ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
+    assert_eq!(cells().await, json!(["a", 2]));
+    columns["versions"][0]["additionalPrinterColumns"] = json!([{"name": "Color", "type": "string", "jsonPath": ".spec.color"}]);
+    assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({ "spec": columns })).await.0, 200);
+    assert_eq!(cells().await, json!(["a", "red"]));
+}

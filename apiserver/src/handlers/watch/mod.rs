@@ -79,7 +79,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         cache: Arc::clone(&cache),
         resource,
         prefix: keys::collection(resource, namespace),
-        interest: Interest::of(resource, namespace, &options.fields),
+        interest: Interest::of(resource, namespace, &options.labels, &options.fields),
         labels: options.labels,
         fields: options.fields,
         frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?),
@@ -178,7 +178,7 @@ impl Watch {
         let complete = self.storage.caches.current_revision();
         let (objects, last, subscription) = self.cache.snapshot_and_subscribe(self.interest.clone());
         if state {
-            let all: Vec<_> = objects.candidates(&self.interest, &self.prefix, &self.prefix).cloned().collect();
+            let all: Vec<_> = objects.candidates(&self.interest, &self.labels, &self.prefix, &self.prefix).cloned().collect();
             for some in all.chunks(WATCH_BATCH) {
                 let objects = self.selected_state(some.to_vec()).await?;
                 self.frames.expect(objects.len());

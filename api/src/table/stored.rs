@@ -1,0 +1,201 @@
+//! Tables and lists of metadata of stored objects, in pieces that share their bytes.
+//!
+//! A row costs decoding its object, so it can be kept: it says for how long it is true. Cells change with nothing but the object, the
+//! columns and the time, and an age that reads the same at two moments does so in between.
+
+use std::{ops::RangeInclusive, sync::Arc};
+
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Map, Value};
+
+use super::{IncludeObject, PARTIAL_LIST, column_definitions, row};
+use crate::{
+    object::{Encoded, Parts},
+    registry::Resource,
+};
+
+/// Seconds for which a row may stay the same, shortest first: ages count in seconds, minutes, hours and days.
+const LIVES: [i64; 3] = [10, 120, 3600];
+
+/// What a table says of an object.
+#[derive(Debug)]
+pub struct Row {
+    /// Its JSON up to where the object stands, which is its last member.
+    head: Bytes,
+    /// The JSON of the object's metadata.
+    metadata: Bytes,
+    rank: i64,
+    /// When it is true, in seconds since 1970.
+    seconds: RangeInclusive<i64>,
+    /// See [`columns_serial`].
+    columns: u32,
+}
+
+/// Differs whenever the columns of a kind do, as those of custom resources may.
+fn columns_serial(resource: &Resource) -> u32 {
+    resource.strategy.custom().map_or(0, |served| served.version().serial)
+}
+
+impl Row {
+    /// Of an object as it is served.
+    #[must_use]
+    pub fn of(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
+        let (strategy, columns) = (resource.stored().strategy, columns_serial(resource));
+        let object = match strategy.shown_parts() {
+            Some(shown) => item.parts(Parts::Only(&[shown])),
+            // A definition's columns may show anything.
+            None if strategy.custom().is_some() => item.value(),
+            None => item.value_without_owners(),
+        };
+        let bare = row(resource, &object, now, IncludeObject::None, "");
+        let stays = |life: &i64| {
+            let later = now.checked_add(SignedDuration::from_secs(*life));
+            later.is_ok_and(|later| bare["cells"].as_array() == Some(&strategy.cells(&object, later)))
+        };
+        let life = LIVES.into_iter().take_while(stays).last().unwrap_or(0);
+        let written = serde_json::to_vec(&bare).unwrap_or_default();
+        Self {
+            head: Bytes::copy_from_slice(written.strip_suffix(b"null}").unwrap_or_default()),
+            metadata: item.metadata(),
+            rank: strategy.row_rank(&object),
+            seconds: now.as_second()..=now.as_second() + life,
+            columns,
+        }
+    }
+
+    /// Whether it is what [`Row::of`] would make of the same object.
+    #[must_use]
+    pub fn is_true(&self, resource: &Resource, now: Timestamp) -> bool {
+        self.seconds.contains(&now.as_second()) && self.columns == columns_serial(resource)
+    }
+}
+
+/// The JSON of a table of objects with their rows.
+pub fn table_pieces<'a>(
+    resource: &Resource,
+    group_version: &str,
+    metadata: Map<String, Value>,
+    rows: impl Iterator<Item = (&'a Encoded, Arc<Row>)>,
+    include: IncludeObject,
+) -> Vec<Bytes> {
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by_key(|(_, row)| row.rank);
+    let (metadata, columns, partial) = (Value::from(metadata), column_definitions(resource), partial_head(group_version));
+    let head = format!(
+        r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
+    );
+    joined(head, rows, |pieces, (item, row)| {
+        pieces.push(row.head.clone());
+        match include {
+            IncludeObject::None => pieces.push(Bytes::from_static(b"null")),
+            IncludeObject::Metadata => {
+                pieces.extend(partial.iter().cloned().chain([row.metadata.clone(), Bytes::from_static(b"}")]));
+            }
+            IncludeObject::Object if resource.conversion.is_none() => pieces.push(item.bytes()),
+            IncludeObject::Object => pieces.push(resource.to_served(item.value()).to_string().into()),
+        }
+    })
+}
+
+/// The JSON of a list of the metadata of objects.
+pub fn partial_pieces<'a>(
+    group_version: &str,
+    metadata: Map<String, Value>,
+    items: impl Iterator<Item = &'a Encoded>,
+) -> Vec<Bytes> {
+    let (metadata, partial) = (Value::from(metadata), partial_head(group_version));
+    let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
+    joined(head, items, |pieces, item| pieces.extend(partial.iter().cloned().chain([item.metadata()])))
+}
+
+/// The JSON of an object without anything but its metadata.
+#[must_use]
+pub fn partial_json(object: &Encoded, group_version: &str) -> Bytes {
+    let [kind, version] = partial_head(group_version);
+    [&kind[..], &version, &object.metadata(), b"}"].concat().into()
+}
+
+/// All of that before the metadata. The long part is the same piece in every answer, so that answers are seen to be the same.
+fn partial_head(group_version: &str) -> [Bytes; 2] {
+    const KIND: &str = r#"{"kind":"PartialObjectMetadata","apiVersion":""#;
+    [Bytes::from_static(KIND.as_bytes()), format!(r#"{group_version}","metadata":"#).into()]
+}
+
+/// An object that ends with a list of objects, from all before the first of them. `write` leaves out the brace that ends each.
+fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Bytes>, T)) -> Vec<Bytes> {
+    let mut pieces = vec![Bytes::from(head)];
+    for item in items {
+        write(&mut pieces, item);
+        pieces.push(Bytes::from_static(b"},"));
+    }
+    if let [_, .., last] = &mut pieces[..] {
+        *last = Bytes::from_static(b"}");
+    }
+    pieces.push(Bytes::from_static(b"]}\n"));
+    pieces
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::{
+        super::{partial_object_metadata, table},
+        *,
+    };
+    use crate::{registry, resources};
+
+    #[test]
+    fn tables_of_stored_objects_are_those_of_decoded_ones() {
+        let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
+        let named = |name: &str, rank: i64| {
+            let metadata = json!({"name": name, "managedFields": [{"manager": "m"}], "annotations": {"a": "}\""}});
+            Encoded::from_value(&json!({"kind": "FlowSchema", "metadata": metadata, "spec": {"matchingPrecedence": rank}}), 7)
+                .unwrap()
+        };
+        let (objects, now) = ([named("a", 9000), named("b", 1)], Timestamp::UNIX_EPOCH);
+        let read = |pieces: &[Bytes]| serde_json::from_slice::<Value>(&pieces.concat()).unwrap();
+        for some in [&objects[..0], &objects] {
+            let values: Vec<_> = some.iter().map(Encoded::value).collect();
+            for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
+                let expected = table(schemas, "v1", Map::new(), values.iter(), now, include);
+                let rows = some.iter().map(|item| (item, Arc::new(Row::of(schemas, item, now))));
+                assert_eq!(read(&table_pieces(schemas, "v1", Map::new(), rows, include)), expected);
+            }
+            let expected: Value = values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
+            assert_eq!(read(&partial_pieces("v1", Map::new(), some.iter()))["items"], expected);
+        }
+        assert_eq!(read(&[partial_json(&objects[0], "v1")]), partial_object_metadata(&objects[0].value(), "v1"));
+    }
+
+    fn pod_row(second: i64) -> Row {
+        let pod = json!({"kind": "Pod", "metadata": {"name": "a", "creationTimestamp": "1970-01-01T00:00:00Z"}, "status": {
+            "containerStatuses": [{"restartCount": 1, "lastState": {"terminated": {"finishedAt": "1970-01-01T01:00:07Z"}}}]}});
+        Row::of(pods(), &Encoded::from_value(&pod, 1).unwrap(), Timestamp::from_second(second).unwrap())
+    }
+
+    fn pods() -> &'static Resource {
+        registry::of(&resources::PODS).unwrap()
+    }
+
+    #[test]
+    fn rows_of_old_objects_last() {
+        let day = 86_400;
+        for (second, life) in [(30, 0), (1200, 10), (day + 60, 120), (30 * day + 7200, 3600)] {
+            assert_eq!(pod_row(second).seconds, second..=second + life);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_row_that_says_that_it_is_true_is(made in prop_oneof![-5..20_000_i64, 0..1_000_000_i64], later in prop_oneof![-3..130_i64, 0..4000_i64]) {
+            let row = pod_row(made);
+            if row.is_true(pods(), Timestamp::from_second(made + later).unwrap()) {
+                prop_assert_eq!(row.head, pod_row(made + later).head);
+            }
+        }
+    }
+}
