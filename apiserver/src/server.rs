@@ -9,7 +9,6 @@ use kontiki_store::{
     Address,
     socket::{Accepted, BindError, Bound, Listener, caller, with_room},
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::connection::prepare;
@@ -134,7 +133,7 @@ async fn accept_for_component(tls: Arc<Followed>, server: Server, shutdown: Canc
 /// For the connection that has come.
 fn acceptor(tls: &Followed) -> Acceptor {
     let tls = tls.now();
-    Acceptor { tls: TlsAcceptor::from(tls.config), clients: tls.clients }
+    Acceptor { tls: tls.config, clients: tls.clients }
 }
 
 async fn listen_in_file(path: PathBuf) -> Result<Listener, ServeError> {

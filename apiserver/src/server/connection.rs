@@ -19,12 +19,14 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     audit::{self, Notes},
-    auth::{Authenticated, Peer, UserInfo, certificate::Clients},
+    auth::{
+        Authenticated, Peer, UserInfo,
+        certificate::{self, Clients},
+    },
     component::Component,
     cors,
     grpc::{self, Grpc},
@@ -58,7 +60,7 @@ const WAITING_BYTES_MAX: u32 = 25 << 20;
 /// Takes connections, and says who is at their other end.
 #[derive(Clone)]
 pub(super) struct Acceptor {
-    pub tls: TlsAcceptor,
+    pub tls: Arc<rustls::ServerConfig>,
     pub clients: Clients,
 }
 
@@ -95,7 +97,9 @@ pub(super) async fn serve(
     server: Server,
     shutdown: CancellationToken,
 ) {
-    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_DEADLINE, acceptor.tls.accept(stream)).await else { return };
+    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(acceptor.tls, stream)).await else {
+        return;
+    };
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let client = acceptor.clients.peer(chain, UnixTime::now());
     let (calls, leaving) = (Turns::default(), shutdown.child_token());

@@ -6,6 +6,7 @@
 
 mod authority;
 mod by_name;
+mod ciphers;
 mod followed;
 mod handshake;
 
@@ -21,6 +22,7 @@ use x509_parser::{
 };
 
 pub use self::by_name::{ByName, Named};
+pub use self::ciphers::accept;
 pub use self::followed::{AuthorityFiles, Followed, Serving};
 use self::{authority::Authority, handshake::Handshake};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
@@ -91,7 +93,7 @@ impl Peer {
 pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(ciphers::provider());
     let authority = |pem: Option<&[u8]>| pem.map(|pem| Authority::new(&[pem], &provider)).transpose();
     let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Clients are told of both authorities, for they choose their certificates by that.
@@ -103,6 +105,7 @@ pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>,
         builder.with_client_cert_verifier(Arc::new(Handshake::new(Authority::new(&both, &provider)?, &provider)))
     };
     let mut config = builder.with_cert_resolver(Arc::clone(&serving.resolver));
+    config.ignore_client_order = true;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let authorities = Authorities { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
     Ok(Tls {

@@ -226,6 +226,29 @@ fn a_certificate_of_the_first_version_names_its_user_and_a_strangers_ends_no_han
     assert!(shake_hands(Own::new(certificate, &others_key)).is_err(), "a certificate without its key");
 }
 
+#[tokio::test]
+async fn clients_get_the_cipher_that_kubernetes_gives_them() {
+    use rustls::crypto::ring::cipher_suite::{
+        TLS13_AES_128_GCM_SHA256 as SHORT, TLS13_AES_256_GCM_SHA384 as LONG, TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
+    };
+    let key = KeyPair::generate().unwrap();
+    let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&key).unwrap().der().clone();
+    let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
+    let tls = server_config(None, None, &serving(own)).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(server).unwrap();
+    for (cipher_suites, chosen) in [(vec![CHACHA, LONG, SHORT], CHACHA), (vec![LONG, CHACHA, SHORT], SHORT), (vec![LONG], LONG)] {
+        let provider = rustls::crypto::CryptoProvider { cipher_suites, ..rustls::crypto::ring::default_provider() };
+        let config = rustls::ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();
+        let client =
+            tokio_rustls::TlsConnector::from(Arc::new(config.with_root_certificates(roots.clone()).with_no_client_auth()));
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let (_, served) =
+            tokio::try_join!(client.connect("localhost".try_into().unwrap(), near), accept(tls.config.clone(), far)).unwrap();
+        assert_eq!(served.get_ref().1.negotiated_cipher_suite(), Some(chosen));
+    }
+}
+
 #[test]
 fn tls_1_2_may_be_refused() {
     let answer = |only_tls13: bool| {

@@ -1,0 +1,35 @@
+//! Which cipher a connection gets: as from kube-apiserver, AES with 128 bits, which costs a sixth less than the one that most libraries
+//! name first; unless the client begins with `ChaCha20`, as those do whose processors have no instructions for AES.
+
+use std::sync::Arc;
+
+use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider, server::Acceptor};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
+
+fn is_of(suite: CipherSuite, cipher: &str) -> bool {
+    suite.as_str().is_some_and(|name| name.contains(cipher))
+}
+
+/// Ciphers in the server's order.
+pub(super) fn provider() -> CryptoProvider {
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| !is_of(suite.suite(), "AES_128"));
+    provider
+}
+
+/// Shakes hands with a client.
+///
+/// # Errors
+/// It goes away, or no agreement is reached.
+pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+    mut config: Arc<ServerConfig>,
+    stream: S,
+) -> std::io::Result<TlsStream<S>> {
+    let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let first = begun.client_hello().cipher_suites().iter().copied().find(|suite| suite.as_str().is_some());
+    if first.is_some_and(|first| is_of(first, "CHACHA20")) {
+        Arc::make_mut(&mut config).ignore_client_order = false;
+    }
+    begun.into_stream(config).await
+}
