@@ -42,10 +42,12 @@ pub fn run(arguments: Arguments) -> Result<()> {
                     shape.nodes().iter().map(|node| paths.node(&node.name).join("agent")).collect()
                 }
             };
-            for folder in folders {
-                let store = Arc::new(ImageStore::open(&image_folder(&folder)).context("open the image store")?);
-                let archive = File::open(&file).with_context(|| format!("open {}", file.display()))?;
-                for image in import(&store, archive).with_context(|| format!("import {}", file.display()))? {
+            let open = |folder: &PathBuf| ImageStore::open(&image_folder(folder)).map(Arc::new);
+            let stores: Vec<_> = folders.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
+            let archive = File::open(&file).with_context(|| format!("open {}", file.display()))?;
+            let images = import(&stores, archive).with_context(|| format!("import {}", file.display()))?;
+            for folder in &folders {
+                for image in &images {
                     println!("{}: {}", folder.display(), image.tags.first().unwrap_or(&image.id));
                 }
             }

@@ -34,9 +34,18 @@ impl Arrival {
     /// # Errors
     /// The file cannot be unpacked, or is another layer.
     pub fn unpack(&self, layer: &str, packed: &Path) -> io::Result<()> {
+        self.take(layer, packed, Some(layer))
+    }
+
+    /// The same from a file of this process that was found to be that layer: its digest is most of the work.
+    pub fn unpack_again(&self, layer: &str, packed: &Path) -> io::Result<()> {
+        self.take(layer, packed, None)
+    }
+
+    fn take(&self, layer: &str, packed: &Path, digest: Option<&str>) -> io::Result<()> {
         let [unpacked, known] = [(); 2].map(|()| self.store.workshop().place());
         let place = self.store.unplaced(layer);
-        packed::unpack(packed, layer, &unpacked)?.write(&known)?;
+        packed::unpack(packed, digest, &unpacked)?.write(&known)?;
         // In one step and before the layer: another image may look for both at any time.
         fs::rename(&*known, Unpacked::file(&place))?;
         match fs::rename(&*unpacked, &place) {

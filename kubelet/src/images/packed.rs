@@ -13,11 +13,12 @@ use super::{
     zstd::Frames,
 };
 
-/// Unpacks a layer file into an empty folder. `wanted` is the digest of what is in it, without compression.
+/// Unpacks a layer file into an empty folder. `wanted` is the digest of what is in it, without compression, unless that was
+/// compared before.
 ///
 /// # Errors
 /// It cannot be unpacked, or has another digest.
-pub fn unpack(packed: &Path, wanted: &str, into: &Path) -> io::Result<Unpacked> {
+pub fn unpack(packed: &Path, wanted: Option<&str>, into: &Path) -> io::Result<Unpacked> {
     let mut file = io::BufReader::with_capacity(1 << 16, fs::File::open(packed)?);
     match file.fill_buf()? {
         [0x1f, 0x8b, ..] => check(flate2::bufread::MultiGzDecoder::new(file), wanted, into),
@@ -27,7 +28,8 @@ pub fn unpack(packed: &Path, wanted: &str, into: &Path) -> io::Result<Unpacked> 
     }
 }
 
-fn check(source: impl Read, wanted: &str, into: &Path) -> io::Result<Unpacked> {
+fn check(source: impl Read, wanted: Option<&str>, into: &Path) -> io::Result<Unpacked> {
+    let Some(wanted) = wanted else { return layer::unpack(source, into) };
     let mut source = Hashed { source, hasher: Sha256::new() };
     let unpacked = layer::unpack(&mut source, into)?;
     // What follows an archive's end counts too.
