@@ -11,6 +11,7 @@ use std::{
 use anyhow::Context;
 use kontiki_shim::protocol::{PROCESSES, READY, SETTINGS, Settings};
 use nix::{
+    libc,
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
     unistd::{Pid, dup2_stdout, setgroups, sethostname, setsid},
@@ -39,6 +40,7 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     // Whoever started the kubelet may be in groups that no container is to be in. Not allowed in some nested containers.
     let _ = setgroups(&[]);
     reset_oom_score();
+    leave_batch_policy();
     let pause = match settings.first_user {
         Some(first) => users::enter(first, namespaces, settings.share_processes).context("cannot give the pod its own users")?,
         None => {
@@ -92,6 +94,17 @@ fn sysctl_path(name: &str) -> Option<PathBuf> {
 pub fn reset_oom_score() {
     // Not allowed in some nested containers; then the shim is as likely a victim as anyone.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+}
+
+/// A kubelet in a server's process starts shims from threads that wait for their turn while they are busy, and containers would for ever.
+#[allow(unsafe_code)]
+fn leave_batch_policy() {
+    // SAFETY: both take numbers, and parameters for which zero is a value.
+    unsafe {
+        if libc::sched_getscheduler(0) == libc::SCHED_BATCH {
+            libc::sched_setscheduler(0, libc::SCHED_OTHER, &std::mem::zeroed());
+        }
+    }
 }
 
 /// Tells the kubelet that the socket listens, and lets go of the pipe that it waits on.

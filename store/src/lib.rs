@@ -24,6 +24,7 @@ pub mod place;
 pub mod raft;
 pub mod remote;
 mod room;
+pub mod scheduling;
 pub mod service;
 pub mod socket;
 pub mod state;

@@ -15,6 +15,8 @@ pub mod supervise;
 pub mod up;
 
 use anyhow::{Context, Result};
+use kontiki_store::scheduling;
+use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
@@ -54,8 +56,19 @@ fn until_signal() -> Result<CancellationToken> {
 }
 
 /// The runtime of everything but consensus, which has its own.
-fn runtime() -> Result<tokio::runtime::Runtime> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.enable_all().thread_name("kontiki").on_thread_park(crate::heap::give_back).build();
-    runtime.context("start the runtime")
+fn runtime() -> Result<Runtime> {
+    build(Builder::new_multi_thread().on_thread_park(crate::heap::give_back))
+}
+
+/// The same for servers of the store or the API, which do the more at once the more requests have gathered.
+fn server_runtime() -> Result<Runtime> {
+    let before_rest = || {
+        crate::heap::give_back();
+        scheduling::reconsider();
+    };
+    build(Builder::new_multi_thread().on_thread_start(scheduling::reconsider).on_thread_park(before_rest))
+}
+
+fn build(builder: &mut Builder) -> Result<Runtime> {
+    builder.enable_all().thread_name("kontiki").build().context("start the runtime")
 }

@@ -204,7 +204,7 @@ pub struct Arguments {
 pub fn run(arguments: Arguments, flags: BTreeMap<String, String>) -> Result<()> {
     super::start_logging();
     let networks = ServiceNetworks::parse(&arguments.service_cluster_ip_range, arguments.advertise_address);
-    super::runtime()?.block_on(serve(arguments, flags, networks.map_err(anyhow::Error::msg)?))
+    super::server_runtime()?.block_on(serve(arguments, flags, networks.map_err(anyhow::Error::msg)?))
 }
 
 async fn serve(arguments: Arguments, flags: BTreeMap<String, String>, service_networks: ServiceNetworks) -> Result<()> {

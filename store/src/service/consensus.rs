@@ -27,6 +27,8 @@ impl Consensus {
             .worker_threads(workers())
             .max_blocking_threads(8)
             .thread_name("kontiki-raft")
+            .on_thread_start(crate::scheduling::reconsider)
+            .on_thread_park(crate::scheduling::reconsider)
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();

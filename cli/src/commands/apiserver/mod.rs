@@ -42,7 +42,7 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
         Ok(None) => Ok(ExitCode::SUCCESS),
         Ok(Some(choice)) => {
             super::start_logging();
-            super::runtime()?.block_on(serve(choice)).map(|()| ExitCode::SUCCESS)
+            super::server_runtime()?.block_on(serve(choice)).map(|()| ExitCode::SUCCESS)
         }
         Err(mistakes) => {
             mistakes.iter().for_each(|mistake| eprintln!("kontiki: {mistake}"));

@@ -77,7 +77,7 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
                 std::env::var("GODEBUG").is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
             greeting::tell(&settings, &options);
             let worth = settings.number("bootstrap-defrag-threshold-megabytes");
-            super::runtime()?.block_on(serve(options, meeting, worth))
+            super::server_runtime()?.block_on(serve(options, meeting, worth))
         }
         Err(mistakes) => {
             for error in &mistakes {

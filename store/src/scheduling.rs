@@ -1,0 +1,109 @@
+//! Threads that are busy wait for their turn.
+//!
+//! Linux lets a thread that wakes take the processor from whoever has it. Where all processors are taken, a client on the same machine is
+//! then interrupted by each of its requests, and each is served alone: with a change of thread, a round of the members and a write to the
+//! disk of its own. Under `SCHED_BATCH` (sched(7)) a thread that wakes takes a free processor as before, but waits for one that is taken, and
+//! finds several requests. That costs a request that is alone some milliseconds beside programs that never rest, so it is for busy threads only.
+
+#![allow(unsafe_code)]
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    libc::{self, SCHED_BATCH, SCHED_OTHER, c_int, pid_t},
+    sys::{
+        resource::{UsageWho, getrusage},
+        time::TimeValLike,
+    },
+};
+
+/// Between two looks of a thread at how busy it was.
+const PERIOD: Duration = Duration::from_millis(100);
+/// A thread is busy if it runs for this part of the time: one in so many.
+const BUSY_ONE_IN: u32 = 12;
+/// How the kernel calls whoever asks.
+const THIS_THREAD: pid_t = 0;
+
+/// Lets this thread wait for its turn if it was busy of late, and go first again if not. To be called when it starts, for it inherits
+/// what its parent did, and before it rests. Programs that it starts inherit that too.
+pub fn reconsider() {
+    thread_local!(static LAST: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) });
+    let (now, last) = (Instant::now(), LAST.get());
+    if last.is_some_and(|(then, _)| now - then < PERIOD) {
+        return;
+    }
+    let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else { return };
+    let run = Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs());
+    LAST.set(Some((now, run)));
+    let load = last.map(|(then, before)| Load { run: run.saturating_sub(before), of: now - then });
+    // The first thread never comes here: it has what the process was started with.
+    if let Some(wanted) = change(policy(nix::unistd::getpid().as_raw()), policy(THIS_THREAD), load) {
+        set_policy(wanted);
+    }
+}
+
+/// For how long a thread ran, of how long.
+#[derive(Clone, Copy)]
+struct Load {
+    run: Duration,
+    of: Duration,
+}
+
+/// The policy that a thread should have in the place of its `own`. What an operator has chosen for the `process` or the thread stays.
+fn change(process: c_int, own: c_int, load: Option<Load>) -> Option<c_int> {
+    let wanted = if load.is_some_and(|load| load.run * BUSY_ONE_IN >= load.of) { SCHED_BATCH } else { SCHED_OTHER };
+    (process == SCHED_OTHER && matches!(own, SCHED_OTHER | SCHED_BATCH) && own != wanted).then_some(wanted)
+}
+
+fn policy(thread: pid_t) -> c_int {
+    // SAFETY: it takes a number and returns one.
+    unsafe { libc::sched_getscheduler(thread) }
+}
+
+/// Where that is not allowed the thread is slower, and no less right.
+fn set_policy(policy: c_int) {
+    // SAFETY: the parameters are integers, for which zero is a value, and outlive the call.
+    unsafe { libc::sched_setscheduler(THIS_THREAD, policy, &std::mem::zeroed()) };
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::libc::{SCHED_FIFO, SCHED_IDLE};
+
+    use super::*;
+
+    #[test]
+    fn busy_threads_wait_unless_an_operator_has_chosen() {
+        let load = |run| Some(Load { run: Duration::from_millis(run), of: Duration::from_secs(1) });
+        for (process, own, load, wanted) in [
+            (SCHED_OTHER, SCHED_OTHER, load(500), Some(SCHED_BATCH)),
+            (SCHED_OTHER, SCHED_BATCH, load(500), None),
+            (SCHED_OTHER, SCHED_BATCH, load(10), Some(SCHED_OTHER)),
+            (SCHED_OTHER, SCHED_OTHER, load(10), None),
+            (SCHED_OTHER, SCHED_FIFO, load(500), None),
+            (SCHED_IDLE, SCHED_IDLE, load(500), None),
+            (SCHED_BATCH, SCHED_BATCH, load(10), None),
+        ] {
+            assert_eq!(change(process, own, load), wanted, "{process} {own}");
+        }
+    }
+
+    #[test]
+    fn a_thread_of_a_busy_one_begins_as_any_other() {
+        let child = || {
+            let inherited = policy(THIS_THREAD);
+            reconsider();
+            (inherited, policy(THIS_THREAD))
+        };
+        let parent = move || {
+            set_policy(SCHED_BATCH);
+            std::thread::spawn(child).join().ok()
+        };
+        let started_with = policy(nix::unistd::getpid().as_raw());
+        let then = if started_with == SCHED_OTHER { SCHED_OTHER } else { SCHED_BATCH };
+        assert_eq!(std::thread::spawn(parent).join().ok().flatten(), Some((SCHED_BATCH, then)));
+    }
+}
