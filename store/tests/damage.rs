@@ -121,6 +121,7 @@ async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
         let left = tables(&damaged);
         // Whoever goes on has answered for every key.
         if notices(&damaged, ip).await {
+            assert!(notices(&damaged, ip).await, "{}: whoever watches over it starts it again", lost.display());
             assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
         } else {
             assert!(lost.starts_with("state"), "it has forgotten who it is, or its vote: {}", lost.display());

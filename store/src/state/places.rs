@@ -38,7 +38,7 @@ pub fn current(root: &Path) -> Result<String, StateError> {
     Ok(name)
 }
 
-/// Whether a database has tables, and not RocksDB's own file of that name: RocksDB would begin anew there, and remove them.
+/// Whether a database has tables, and not RocksDB's own file of that name: RocksDB would begin anew there, and remove them at the next start.
 fn has_lost_its_head(database: &Path) -> bool {
     let mut files = std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
     !database.join(CURRENT).exists() && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
