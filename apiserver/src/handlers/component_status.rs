@@ -13,7 +13,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::encode;
+use super::{encode, read};
 use crate::{
     negotiate::{self, Form},
     response::Body,
@@ -31,7 +31,12 @@ pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> R
     let all = statuses(server);
     let name = call.info.name.as_str();
     let shown = if name.is_empty() {
-        all
+        let (labels, fields) = read::selectors(resource, &call.info)?;
+        let is_selected = |status: &Value| {
+            let name = text(status, "/metadata/name");
+            labels.matches(&Value::Null) && fields.matches(|path| if path == "metadata.name" { name } else { "" })
+        };
+        all.into_iter().filter(is_selected).collect()
     } else {
         let found: Vec<Value> = all.into_iter().filter(|status| status["metadata"]["name"] == name).collect();
         if found.is_empty() {

@@ -4,6 +4,7 @@ use http::{Response, StatusCode};
 use kontiki_api::{
     field::FieldError,
     registry::Resource,
+    resources::{JOBS, PODS, RESOURCE_SLICES},
     selector::{FieldSelector, FieldTerm, LabelSelector},
     status::Status,
 };
@@ -73,11 +74,15 @@ pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelect
     let labels = LabelSelector::parse(info.parameter("labelSelector")).map_err(Status::bad_request)?;
     let mut fields = FieldSelector::parse(info.parameter("fieldSelector")).map_err(Status::bad_request)?;
     for term in &mut fields.terms {
-        if matches!(term.path.as_str(), "metadata.name" | "metadata.namespace") {
-            continue;
-        }
-        let unknown = || Status::bad_request(unknown_field(resource, &term.path));
-        term.path = resource.selectable_field(&term.path).ok_or_else(unknown)?;
+        let path = match term.path.as_str() {
+            "metadata.name" => continue,
+            "metadata.namespace" if resource.key.namespaced || !has_own_fields(resource) => continue,
+            // Its name before Kubernetes 1.0.
+            "spec.host" if resource.key == PODS => "spec.nodeName",
+            path => path,
+        };
+        let unknown = || Status::bad_request(unknown_field(resource, path));
+        term.path = resource.selectable_field(path).ok_or_else(unknown)?;
     }
     if !info.name.is_empty() {
         // A watch of one object by its path.
@@ -90,12 +95,19 @@ pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelect
     Ok((labels, fields))
 }
 
-/// Kinds without fields of their own, and jobs, have other words for one that no selector may name.
-fn unknown_field(resource: &Resource, path: &str) -> String {
+/// Whether a kind says by itself which fields selectors may name.
+fn has_own_fields(resource: &Resource) -> bool {
     let strategy = resource.stored().strategy;
-    if resource.key.kind == "Job" {
+    !strategy.selectable_fields().is_empty() || strategy.custom().is_some()
+}
+
+/// Kinds without fields of their own, and two others, have other words for one that no selector may name.
+fn unknown_field(resource: &Resource, path: &str) -> String {
+    if resource.key == JOBS {
         format!("field label {path:?} not supported for Job")
-    } else if strategy.selectable_fields().is_empty() && strategy.custom().is_none() {
+    } else if resource.key == RESOURCE_SLICES {
+        format!("field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: {path}")
+    } else if !has_own_fields(resource) {
         format!("{path:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
     } else {
         format!("field label not supported: {path}")

@@ -135,3 +135,22 @@ async fn pods_are_listed_by_their_node_and_by_their_name() {
     assert_eq!(post(&handle, "/api/v1/namespaces/default/pods/b/binding", &binding).await.code, 201);
     assert_eq!([listed("", "spec.nodeName=").await, listed("", "spec.nodeName=n").await], ["", "ab ca"]);
 }
+
+/// The answers are those of a kube-apiserver of v1.36.
+#[tokio::test]
+async fn each_kind_has_the_fields_that_kubernetes_selects_by() {
+    let handle = testing::server().await;
+    let slices = "field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: spec.x";
+    for (path, refusal) in [
+        ("/api/v1/nodes?fieldSelector=metadata.namespace%3D", Some("field label not supported: metadata.namespace")),
+        ("/api/v1/persistentvolumes?fieldSelector=metadata.namespace%3D", None),
+        ("/api/v1/pods?fieldSelector=spec.host%3Dn,metadata.namespace%3Da", None),
+        ("/apis/batch/v1/jobs?fieldSelector=spec.x%3D", Some("field label \"spec.x\" not supported for Job")),
+        ("/apis/resource.k8s.io/v1/resourceslices?fieldSelector=spec.x%3D", Some(slices)),
+    ] {
+        assert_eq!(get(&handle, path).await.json()["message"].as_str(), refusal, "{path}");
+    }
+    for (query, found) in [("fieldSelector=metadata.name%3Dscheduler", &["scheduler"][..]), ("labelSelector=a%3Db", &[])] {
+        assert_eq!(names(&get(&handle, &format!("/api/v1/componentstatuses?{query}")).await.json()), found, "{query}");
+    }
+}

@@ -53,6 +53,30 @@ async fn a_proxy_may_name_hundreds_of_groups() {
 }
 
 #[tokio::test]
+async fn floods_of_headers_and_huge_bodies_are_refused_before_their_end() {
+    let handle = testing::server().await;
+    let head = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
+    let long = format!("x: {}\r\n", "y".repeat(10_000));
+    let chunk = format!("2710\r\n{}\r\n", " ".repeat(0x2710));
+    for (then, endless, code) in
+        [("", "x: y\r\n", "431"), ("", &long, "431"), ("transfer-encoding: chunked\r\n\r\n", &chunk, "413")]
+    {
+        let (mut hears, mut says) = tokio::io::split(connect(&handle, admin()));
+        let flood = async {
+            says.write_all(format!("{head}{then}").as_bytes()).await.unwrap();
+            while says.write_all(endless.as_bytes()).await.is_ok() {}
+            std::future::pending().await
+        };
+        let mut status = [0; 12];
+        tokio::select! {
+            heard = tokio::time::timeout(DEADLINE, hears.read_exact(&mut status)) => drop(heard.unwrap().unwrap()),
+            () = flood => {}
+        }
+        assert_eq!(String::from_utf8_lossy(&status), format!("HTTP/1.1 {code}"));
+    }
+}
+
+#[tokio::test]
 async fn who_has_a_certificate_that_ended_is_refused_and_sent_away() {
     let client = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..admin() };
     let answer = heard(client, "GET /api/v1/pods HTTP/1.1\r\nhost: a\r\n\r\n").await;
