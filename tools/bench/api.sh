@@ -5,7 +5,7 @@
 kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || true)}
 kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
 api_works=${WORKS-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
-crowded_works=${CROWDED-$(echo crowd-{named,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
+crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {

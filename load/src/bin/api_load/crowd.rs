@@ -20,13 +20,15 @@ use crate::{connection::Request, subject::JSON, work::Run};
 /// The word that asks for it, and the namespace of its objects.
 pub const CROWD: &str = "crowd";
 /// What can be asked of it.
-pub const WORKS: [&str; 6] = ["named", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
+pub const WORKS: [&str; 7] = ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
 
 const GROUPS: usize = 50;
 const DEFINITIONS: usize = 500;
 /// Configurations of webhooks of either kind, and policies.
 const EXTENSIONS: usize = 10;
 const NODES_COUNT: usize = 200;
+/// Values of the label `app` among the pods.
+const APPLICATIONS: usize = 2000;
 /// Pods, and as many ConfigMaps.
 const OBJECTS: usize = 20_000;
 /// Creations under way.
@@ -68,6 +70,7 @@ pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
         let some = |count: usize| name((worker * 31 + number) % count);
         let (path, accept) = match work {
             "named" => (format!("{}?fieldSelector=metadata.name%3D{}", CONFIG_MAPS.path(CROWD, ""), some(OBJECTS)), JSON),
+            "labelled" => (format!("{}?labelSelector=app%3D{}", PODS.path(CROWD, ""), some(APPLICATIONS)), JSON),
             "node" => (format!("{}?fieldSelector=spec.nodeName%3D{}", PODS.path("", ""), some(NODES_COUNT)), JSON),
             "page" => (format!("{}?limit=10", PODS.path("", "")), JSON),
             "discovery" => ("/apis".into(), AGGREGATED),
@@ -91,7 +94,7 @@ fn group(number: usize) -> String {
 
 /// Nobody keeps its node alive, which it has to bear.
 fn pod(number: usize) -> Value {
-    json!({"metadata": {"name": name(number)}, "spec": {
+    json!({"metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}}, "spec": {
         "nodeName": name(number % NODES_COUNT),
         "tolerations": [{"operator": "Exists"}],
         "containers": [{"name": "main", "image": "registry.invalid/shop/checkout:1.4.2"}],

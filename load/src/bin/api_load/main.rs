@@ -6,8 +6,8 @@
 //! beforehand; `watch` opens 200 watches and writes 500 objects past them. One line a piece of work: how many a second, and the
 //! median and 99th percentile of the time that one took.
 //!
-//! `crowd-` with `named`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` is done only where it is asked for: it fills the
-//! server with what a large cluster has, and that stays (`crowd.rs`).
+//! `crowd-` with `named`, `labelled`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` is done only where it is asked for: it
+//! fills the server with what a large cluster has, and that stays (`crowd.rs`).
 
 mod connection;
 mod crowd;
