@@ -65,7 +65,7 @@ async fn floods_of_headers_and_huge_bodies_are_refused_before_their_end() {
         let flood = async {
             says.write_all(format!("{head}{then}").as_bytes()).await.unwrap();
             while says.write_all(endless.as_bytes()).await.is_ok() {}
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let mut status = [0; 12];
         tokio::select! {
