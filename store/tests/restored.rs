@@ -1,4 +1,4 @@
-//! Clusters that are restored from a snapshot more than once, as after a second accident, while clients of the earlier ones go on.
+//! Clusters that are restored from snapshots: more than once, as after a second accident, and by mistake not all members alike.
 #![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Options, Service, backup};
+use kontiki_store::{Options, Service, StartError, backup};
 
 mod common;
 use common::{Running, own_address};
@@ -72,4 +72,94 @@ async fn no_revision_comes_twice_however_often_a_snapshot_is_restored() {
         assert!(now > seen, "{now} after {seen}");
         seen = now;
     }
+}
+
+/// How the last of three members is restored otherwise than the others.
+#[derive(Clone, Copy, Debug)]
+enum Oddity {
+    Value,
+    FewerRevisions,
+    MoreRevisions,
+}
+
+const ODDITIES: [Oddity; 3] = [Oddity::Value, Oddity::FewerRevisions, Oddity::MoreRevisions];
+
+/// Three members that agree on their log and not on what it has led to.
+async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
+    const VALUE: &[u8] = b"what all should have";
+    let (file, other) = (folder.join("snapshot.db"), folder.join("other.db"));
+    let first = start(&cluster(folder, &["first"])).await;
+    first[0].put(pb::PutRequest { value: VALUE.into(), ..put("k") }).await.unwrap();
+    save(&first[0], &file).await;
+    let mut bytes = std::fs::read(&file).unwrap();
+    let value = bytes.windows(VALUE.len()).position(|window| window == VALUE).unwrap();
+    bytes[value] ^= 1;
+    std::fs::write(&other, bytes).unwrap();
+    let odd = match oddity {
+        Oddity::Value => (&other, 5),
+        Oddity::FewerRevisions => (&file, 4),
+        Oddity::MoreRevisions => (&file, 6),
+    };
+    let members = cluster(folder, &["a", "b", "odd"]);
+    for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), odd]) {
+        backup::restore(file, backup::RestoreOptions { skip_hash_check: true, bump_revision: Some(bump) }, options).unwrap();
+    }
+    members
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
+    for oddity in ODDITIES {
+        let folder = tempfile::tempdir().unwrap();
+        let mut members = with_an_odd_one(folder.path(), oddity).await;
+        members.iter_mut().for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
+        let running = start(&members).await;
+        let named = async {
+            loop {
+                let mut alarms = running[0].alarm(pb::AlarmRequest::default()).await.unwrap();
+                // Nobody is blamed while only two answer.
+                alarms.retain(|alarm| alarm.member_id != 0);
+                if !alarms.is_empty() {
+                    return alarms;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
+        assert_eq!(tokio::time::timeout(DEADLINE, named).await, Ok(vec![alarm]), "{oddity:?}");
+        assert_eq!(running[0].put(put("more")).await, Err(Error::Corrupt));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_finds_itself_different_serves_nobody() {
+    for oddity in ODDITIES {
+        let folder = tempfile::tempdir().unwrap();
+        let members = with_an_odd_one(folder.path(), oddity).await;
+        let running = start(&members[..2]).await;
+        let started = Service::start(Options { initial_corrupt_check: true, ..members[2].clone() }).await.map(Running);
+        assert!(matches!(started, Err(StartError::Inconsistent)), "{oddity:?}");
+        running[0].put(put("more")).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_agree_raise_no_alarm_while_they_write_compact_and_return() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = cluster(folder.path(), &["a", "b", "c"]);
+    for options in &mut members {
+        (options.corrupt_check_interval, options.initial_corrupt_check) = (Duration::from_millis(1), true);
+    }
+    let mut running = start(&members).await;
+    for _ in 0..2 {
+        drop(running.pop());
+        for round in 0..60 {
+            if round == 30 {
+                running.extend(start(&members[2..]).await);
+            }
+            let revision = running[0].put(put("k")).await.unwrap().header.unwrap().revision;
+            running[1].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+        }
+    }
+    assert_eq!(running[0].alarm(pb::AlarmRequest::default()).await, Ok(vec![]));
 }

@@ -175,9 +175,6 @@ impl PeerApi for PeerService {
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        let revision = request.into_inner().revision;
-        let state = self.core.state.clone();
-        let hashed = crate::blocking::run(move || state.hash(revision)).await.map_err(stopped)?;
-        Ok(Response::new(hashed?))
+        Ok(Response::new(crate::service::corruption::hash(&self.core, request.into_inner().revision).await?))
     }
 }

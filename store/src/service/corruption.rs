@@ -1,10 +1,14 @@
-//! Compares what the members hold: the same revision must have the same hash everywhere.
+//! Compares what the members hold: the same revision must have the same hash everywhere, and who has applied all that is committed
+//! must have the last revision that any other has.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use kontiki_proto::kontiki::store::v1 as wire_pb;
+use tokio::time::Instant;
+use tonic::Status;
 use wire_pb::proposal::Operation;
 
 use super::core::Core;
@@ -12,40 +16,82 @@ use super::{propose, read_index};
 use crate::auth::Caller;
 use crate::error::Error;
 
-/// A member that does not answer within this is left out.
+/// A member is left out that does not answer within this, beyond what hashing may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times as long as this member another may take to hash.
+const SLOWER_MAX: u32 = 4;
 /// Comparisons are no closer together, whatever somebody asks for.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Members whose hash differs from what most others have; with a tie, nobody can be blamed alone.
-fn different(hashes: &[(u64, wire_pb::HashResponse)]) -> Vec<u64> {
-    let same = |left: &wire_pb::HashResponse, right: &wire_pb::HashResponse| left.hash == right.hash;
-    let support = |hash| hashes.iter().filter(|(_, other)| same(hash, other)).count();
-    let most = hashes.iter().map(|(_, hash)| support(hash)).max().unwrap_or(0);
-    let odd: Vec<u64> = hashes.iter().filter(|(_, hash)| support(hash) < most).map(|(id, _)| *id).collect();
-    if odd.is_empty() && hashes.iter().any(|(_, hash)| support(hash) < hashes.len()) {
-        return vec![0];
-    }
-    odd
+/// What a member holds, as seen from the one that compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Holding {
+    /// The same log has given it fewer revisions.
+    Fewer,
+    /// As many, and this is the hash of its keys.
+    Hash(u32),
+    /// More.
+    More,
 }
 
-/// The hashes of all members that answer, at this one's revision.
-async fn ask(core: &Core) -> Result<Vec<(u64, wire_pb::HashResponse)>, Error> {
-    let (state, revision) = (core.state.clone(), core.state.current_revision());
-    let own = crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)??;
-    let mut hashes = vec![(core.member_id, own)];
-    let membership = core.membership()?;
-    for (id, _) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
-        let mut peer = core.peer_of(*id)?;
-        let asking = peer.hash(wire_pb::HashRequest { revision });
-        if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_TIMEOUT, asking).await {
-            hashes.push((*id, answer.into_inner()));
+impl Holding {
+    /// Of an answer about the revision `asked`; `None` if compaction has taken that meanwhile. `reached` is the comparing member's
+    /// last revision, if it has caught up since.
+    fn of(answer: &wire_pb::HashResponse, asked: i64, reached: Option<i64>) -> Option<Self> {
+        match answer.revision.cmp(&asked) {
+            _ if reached.is_some_and(|reached| answer.last_revision > reached) => Some(Self::More),
+            Ordering::Less => Some(Self::Fewer),
+            Ordering::Equal => Some(Self::Hash(answer.hash)),
+            Ordering::Greater => None,
         }
     }
-    // Compaction in between changes what is hashed.
-    let compacted = hashes.first().map(|(_, hash)| hash.compact_revision);
-    hashes.retain(|(_, hash)| Some(hash.compact_revision) == compacted);
-    Ok(hashes)
+}
+
+/// Members that differ from most others; with a tie nobody can be blamed alone, which is said as member 0.
+fn different(members: &[(u64, Holding)]) -> Vec<u64> {
+    let support = |holding| members.iter().filter(|(_, other)| holding == other).count();
+    let most = members.iter().map(|(_, holding)| support(holding)).max().unwrap_or(0);
+    let odd: Vec<u64> = members.iter().filter(|(_, holding)| support(holding) < most).map(|(id, _)| *id).collect();
+    if odd.is_empty() && most < members.len() { vec![0] } else { odd }
+}
+
+/// This member's last revision once it is at least `wanted`, or everything that is committed is applied.
+async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
+    if core.state.current_revision() < wanted {
+        read_index::wait(core).await?;
+    }
+    Ok(core.state.current_revision())
+}
+
+/// This member's hash at a revision that some member has reached, or at the nearest one that it has.
+pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, Error> {
+    let last = catch_up(core, revision).await?;
+    let (state, revision) = (core.state.clone(), revision.min(last).max(core.state.compacted()));
+    crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)?
+}
+
+async fn hash_of(core: &Core, member: u64, revision: i64, patience: Duration) -> Result<wire_pb::HashResponse, Status> {
+    let mut peer = core.peer_of(member)?;
+    let answer = tokio::time::timeout(patience, peer.hash(wire_pb::HashRequest { revision })).await;
+    Ok(answer.map_err(|_| Error::Timeout)??.into_inner())
+}
+
+/// What this member and all that answer hold at this one's revision. They hash one after the other, so that a quorum is at rest.
+async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
+    let begin = Instant::now();
+    let own = hash(core, core.state.current_revision()).await?;
+    let patience = ANSWER_TIMEOUT + begin.elapsed() * SLOWER_MAX;
+    let mut answers = vec![(core.member_id, own)];
+    let membership = core.membership()?;
+    for (id, _) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
+        match hash_of(core, *id, own.revision, patience).await {
+            Ok(answer) => answers.push((*id, answer)),
+            Err(error) => tracing::warn!(member_id = format!("{id:x}"), error = error.message(), "a member is not compared"),
+        }
+    }
+    let furthest = answers.iter().map(|(_, answer)| answer.last_revision).max().unwrap_or_default();
+    let reached = catch_up(core, furthest).await.ok();
+    Ok(answers.iter().filter_map(|(id, answer)| Some((*id, Holding::of(answer, own.revision, reached)?))).collect())
 }
 
 /// Compares once; raises the alarm CORRUPT for whoever differs.
@@ -101,11 +147,11 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
     }
 }
 
-/// Whether this member holds what the others hold, before it serves anybody. It waits for no leader: members of a new cluster may
-/// come one after the other.
-pub async fn check_self(core: &Core) -> Result<(), Error> {
-    let hashes = ask(core).await?;
-    if hashes.len() > 2 && different(&hashes).contains(&core.member_id) { Err(Error::Corrupt) } else { Ok(()) }
+/// Whether this member holds something else than most others, before it serves anybody. It needs no leader: members of a new
+/// cluster may come one after the other.
+pub async fn is_odd(core: &Core) -> bool {
+    let members = ask(core).await.inspect_err(|error| tracing::warn!(%error, "the members are not compared"));
+    members.is_ok_and(|members| different(&members).contains(&core.member_id))
 }
 
 #[cfg(test)]
@@ -114,14 +160,21 @@ mod tests {
 
     #[test]
     fn the_odd_one_is_found() {
-        let check = |hashes: &[u32], expected: &[u64]| {
-            let hashes: Vec<_> =
-                (1..).zip(hashes).map(|(id, hash)| (id, wire_pb::HashResponse { hash: *hash, ..Default::default() })).collect();
-            assert_eq!(different(&hashes), expected, "{hashes:?}");
+        // Of each member its hash, the revision of that, and its last one. The first has asked about 5, and is at 6 now.
+        let check = |answers: &[(u32, i64, i64)], reached, expected: &[u64]| {
+            let holding = |&(hash, revision, last_revision)| {
+                Holding::of(&wire_pb::HashResponse { hash, revision, last_revision, compact_revision: 0 }, 5, reached)
+            };
+            let members: Vec<_> = (1..).zip(answers).filter_map(|(id, answer)| Some((id, holding(answer)?))).collect();
+            assert_eq!(different(&members), expected, "{answers:?}");
         };
-        check(&[7], &[]);
-        check(&[7, 7, 7], &[]);
-        check(&[7, 7, 8], &[3]);
-        check(&[7, 8], &[0]);
+        check(&[(7, 5, 5)], Some(6), &[]);
+        check(&[(7, 5, 5), (7, 5, 6), (7, 5, 0)], Some(6), &[]);
+        check(&[(7, 5, 5), (7, 5, 5), (8, 5, 5)], Some(6), &[3]);
+        check(&[(7, 5, 5), (8, 5, 5)], Some(6), &[0]);
+        check(&[(7, 5, 5), (8, 6, 6)], Some(6), &[]);
+        check(&[(7, 5, 5), (7, 4, 4), (7, 5, 5)], Some(6), &[2]);
+        check(&[(7, 5, 5), (7, 5, 7), (7, 5, 8)], Some(6), &[1]);
+        check(&[(7, 5, 5), (7, 5, 7), (7, 5, 8)], None, &[]);
     }
 }

@@ -44,13 +44,13 @@ pub struct Begin {
 pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
     let stored = match std::fs::read(data_dir.join(FILE)) {
         Ok(stored) => stored,
-        Err(error) if error.kind() == ErrorKind::NotFound && !data_dir.join(LOGGING).exists() => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return if has_had_log(data_dir) { Err(StartError::Identity) } else { Ok(None) };
+        }
         Err(source) => return Err(StartError::Io { what: "cannot read this member's identity".to_owned(), source }),
     };
     let is_whole = |identity: &wire_pb::Identity| forms(identity.cluster_id, identity.member_id).contains(&stored);
-    let identity = wire_pb::Identity::decode(stored.as_slice()).ok().filter(is_whole);
-    let identity =
-        identity.ok_or_else(|| StartError::Options("this member's identity is damaged, or of a newer version".into()))?;
+    let identity = wire_pb::Identity::decode(stored.as_slice()).ok().filter(is_whole).ok_or(StartError::Identity)?;
     Ok(Some(Begin { cluster_id: identity.cluster_id, member_id: identity.member_id, members: BTreeMap::new() }))
 }
 

@@ -12,7 +12,7 @@ pub mod canvass;
 mod compactor;
 mod consensus;
 pub mod core;
-mod corruption;
+pub(crate) mod corruption;
 pub mod handle;
 pub mod heard;
 pub mod identity;

@@ -35,6 +35,9 @@ use crate::state::rocks::Budget;
 use crate::state::store::{Identity, State};
 use crate::tls::{self, Connection, Connector, Dial, TlsError};
 
+/// What to do about data that cannot be trusted.
+const REPLACE: &str = "remove the member and its data and let it join again; without a quorum of others, restore a snapshot";
+
 /// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -73,7 +76,16 @@ pub enum StartError {
     LogLost(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
-    State(#[from] StateError),
+    State(#[source] StateError),
+    /// The state is no longer what was written.
+    #[error("the state is damaged; {REPLACE}")]
+    Damaged(#[source] StateError),
+    /// The member no longer knows who it is.
+    #[error("this member's identity is lost, damaged or of a newer version; {REPLACE}")]
+    Identity,
+    /// The first comparison with the others failed.
+    #[error("found data inconsistency with peers; {REPLACE}")]
+    Inconsistent,
     /// What an etcd left cannot be gone on with.
     #[error("cannot go on with the data of an etcd that is there")]
     TakeOver(#[source] Box<crate::backup::BackupError>),
@@ -86,6 +98,12 @@ pub enum StartError {
     /// Consensus does not start.
     #[error("cannot start consensus: {0}")]
     Raft(String),
+}
+
+impl From<StateError> for StartError {
+    fn from(error: StateError) -> Self {
+        if error.is_damage() { Self::Damaged(error) } else { Self::State(error) }
+    }
 }
 
 fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> StartError {
@@ -190,10 +208,13 @@ async fn member(options: Options, world: World, runtime: Consensus) -> Result<Ha
         core.stop.cancel();
         return Err(error);
     }
-    if core.options.initial_corrupt_check {
-        super::corruption::check_self(&core).await.map_err(|error| StartError::Raft(error.to_string()))?;
+    let is_odd = core.options.initial_corrupt_check && super::corruption::is_odd(&core).await;
+    let handle = Handle::new(core, runtime);
+    if is_odd {
+        handle.shutdown().await;
+        return Err(StartError::Inconsistent);
     }
-    Ok(Handle::new(core, runtime))
+    Ok(handle)
 }
 
 /// Everything that listens.

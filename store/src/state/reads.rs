@@ -132,8 +132,8 @@ impl State {
         self.whole(|present| {
             let at = operations::readable(revision, present.revision, present.compacted)?;
             let hash = view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
-            let compact_revision = present.compacted;
-            Ok((at, kontiki_proto::kontiki::store::v1::HashResponse { hash, compact_revision, revision: at }))
+            let (compact_revision, last_revision) = (present.compacted, present.revision);
+            Ok((at, kontiki_proto::kontiki::store::v1::HashResponse { hash, compact_revision, revision: at, last_revision }))
         })
     }
 }

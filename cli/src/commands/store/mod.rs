@@ -135,6 +135,7 @@ async fn serve(mut options: Options, meeting: Option<Meeting>, worth_megabytes: 
         started = Service::start(options) => match started {
             Ok(store) => store,
             Err(error) => {
+                // etcd's words for whatever keeps it from starting: scripts and people search for them.
                 tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "discovery failed");
                 return Ok(ExitCode::FAILURE);
             }
