@@ -92,6 +92,20 @@ mod tests {
     }
 
     #[test]
+    fn a_thread_that_never_rests_comes_to_wait_for_its_turn() {
+        let started_with = policy(nix::unistd::getpid().as_raw());
+        let wanted = if started_with == SCHED_OTHER { SCHED_BATCH } else { started_with };
+        let busy = move || {
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while policy(THIS_THREAD) != wanted && Instant::now() < deadline {
+                reconsider();
+            }
+            policy(THIS_THREAD)
+        };
+        assert_eq!(std::thread::spawn(busy).join().ok(), Some(wanted));
+    }
+
+    #[test]
     fn a_thread_of_a_busy_one_begins_as_any_other() {
         let child = || {
             let inherited = policy(THIS_THREAD);

@@ -2,18 +2,25 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use kontiki_proto::etcdserverpb as pb;
-use kontiki_store::Handle;
+use kontiki_proto::mvccpb::event::EventType;
 use kontiki_store::kv::Kv;
+use kontiki_store::{Handle, Options, Service};
+use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
+use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status, Streaming};
 
 mod common;
-use common::Running;
+use common::{Running, own_address};
 #[path = "common/alone.rs"]
 mod alone;
 use alone::within;
@@ -53,6 +60,11 @@ fn watch(key: &str, range_end: &str) -> pb::WatchCreateRequest {
 async fn put(member: &Handle, key: &str, bytes: usize) -> i64 {
     let request = pb::PutRequest { key: key.to_owned().into(), value: vec![0; bytes].into(), ..Default::default() };
     member.put(request).await.unwrap().header.unwrap().revision
+}
+
+async fn delete(member: &Handle, key: &str, range_end: &str) -> i64 {
+    let request = pb::DeleteRangeRequest { key: key.to_owned().into(), range_end: range_end.to_owned().into(), prev_kv: false };
+    member.delete_range(request).await.unwrap().header.unwrap().revision
 }
 
 fn revisions(answer: &pb::WatchResponse) -> Vec<i64> {
@@ -139,4 +151,161 @@ async fn a_quiet_watch_keeps_its_name_and_its_beginning_until_it_is_canceled() {
     let written = [put(&member, "a", 1).await, put(&member, "b", 1).await, put(&member, "a", 1).await];
     let answer = stream.next().await;
     assert_eq!((answer.watch_id, revisions(&answer)), (0, vec![written[2]]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_have_the_names_that_they_ask_for_or_the_next_free_ones() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    let mut stream = Stream::of(&member, vec![]).await;
+    for (watch_id, key, given) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
+        stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, ..watch(key, "") }));
+        let begun = stream.next().await;
+        assert_eq!((begun.created, begun.canceled, begun.watch_id), (true, false, given));
+        let written = put(&member, key, 1).await;
+        let answer = stream.next().await;
+        assert_eq!((answer.watch_id, revisions(&answer)), (given, vec![written]));
+    }
+    for watch_id in [5, 70] {
+        stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+    }
+    let ended = stream.next().await;
+    assert_eq!((ended.canceled, ended.watch_id), (true, 70), "nothing is said of one that never was");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_values_if_it_asks() {
+    use EventType::{Delete, Put};
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    let (made, changed) = (put(&member, "k", 1).await, put(&member, "k", 2).await);
+    let (removed, again) = (delete(&member, "k", "").await, put(&member, "k", 3).await);
+    // Kind, revision, and bytes of the previous value.
+    let check = async |filter: Option<FilterType>, prev_kv: bool, expected: &[(EventType, i64, Option<usize>)]| {
+        let filters = filter.into_iter().map(i32::from).collect();
+        let wanted = pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
+        let mut stream = Stream::of(&member, vec![wanted]).await;
+        stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        let mut heard = Vec::new();
+        loop {
+            let answer = stream.next().await;
+            if answer.watch_id == -1 {
+                break;
+            }
+            for event in answer.events {
+                heard.push((event.r#type(), event.kv.unwrap().mod_revision, event.prev_kv.map(|before| before.value.len())));
+            }
+        }
+        assert_eq!(heard, expected, "{filter:?}");
+    };
+    check(None, false, &[(Put, made, None), (Put, changed, None), (Delete, removed, None), (Put, again, None)]).await;
+    check(Some(FilterType::Nodelete), true, &[(Put, made, None), (Put, changed, Some(1)), (Put, again, None)]).await;
+    check(Some(FilterType::Noput), true, &[(Delete, removed, Some(2))]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    for number in 0..5 {
+        put(&member, &format!("k/{number}"), 600 << 10).await;
+    }
+    let wanted = |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
+    let (mut in_parts, mut whole) = (Stream::of(&member, wanted(true)).await, Stream::of(&member, wanted(false)).await);
+    let removed = delete(&member, "k/", "k0").await;
+    let mut events = Vec::new();
+    for (fragment, count) in [(true, 2), (true, 2), (false, 1)] {
+        let part = in_parts.next().await;
+        assert_eq!((part.fragment, revisions(&part)), (fragment, vec![removed; count]));
+        events.extend(part.events);
+    }
+    let answer = whole.next().await;
+    assert!(!answer.fragment && answer.events == events);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    let (gone, revision) = (put(&member, "k", 1).await, put(&member, "k", 1).await);
+    member.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
+    let mut stream = Stream::of(&member, vec![from(gone)]).await;
+    let ended = stream.next().await;
+    assert_eq!((ended.canceled, ended.watch_id, ended.compact_revision, ended.cancel_reason.as_str()), (true, 0, revision, ""));
+    for (wanted, reason) in [
+        (from(-1), "etcdserver: mvcc: required revision has been compacted"),
+        (watch("b", "a"), "mvcc: watcher range is empty"),
+        (watch("a", "a"), "mvcc: watcher range is empty"),
+    ] {
+        stream.ask(RequestUnion::CreateRequest(wanted));
+        let refused = stream.next().await;
+        assert_eq!((refused.created, refused.canceled, refused.watch_id), (true, true, -1));
+        assert_eq!(refused.cancel_reason, reason);
+    }
+    stream.ask(RequestUnion::CreateRequest(from(revision)));
+    assert!(stream.next().await.created);
+    assert_eq!(revisions(&stream.next().await), [revision]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_time_between_notes_of_progress_means_the_usual_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member_with(&folder, |options| options.watch_progress_interval = Duration::ZERO).await;
+    let mut stream = Stream::of(&member, vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }]).await;
+    for _ in 0..20 {
+        let written = put(&member, "k", 1).await;
+        assert_eq!(revisions(&stream.next().await), [written]);
+    }
+}
+
+/// Two members, of which neither can lead without the other.
+async fn pair(folder: &tempfile::TempDir) -> (Running, Running) {
+    let places = ["a", "b"].map(|name| (name, own_address()));
+    let start = async |(name, ip): (&str, std::net::IpAddr)| {
+        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        options.initial_cluster = places.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
+        Running(Service::start(options).await.unwrap())
+    };
+    let (first, second) = (Box::pin(start(places[0])).await, Box::pin(start(places[1])).await);
+    within(first.ready()).await.unwrap();
+    within(second.ready()).await.unwrap();
+    (first, second)
+}
+
+fn with_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
+    let is_no_leader = |status: Status| {
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let (member, other) = pair(&folder).await;
+    let way = alone::channel(&member).await;
+    let mut patient = Stream::of(&member, vec![]).await;
+    let (mut watches, silence) = (WatchClient::new(way.clone()), futures::stream::pending::<pb::WatchRequest>);
+    let mut events = watches.watch(with_leader(silence())).await.unwrap().into_inner();
+    let (renewals, receiver) = mpsc::channel(1);
+    let mut leases = LeaseClient::new(way.clone());
+    let mut renewed = leases.lease_keep_alive(with_leader(ReceiverStream::new(receiver))).await.unwrap().into_inner();
+    drop(other);
+    // A renewal is under way when the stream is to end.
+    let ended = loop {
+        renewals.try_send(pb::LeaseKeepAliveRequest { id: 7 }).ok();
+        if let Err(status) = within(renewed.message()).await.map(Option::unwrap) {
+            break status;
+        }
+    };
+    is_no_leader(ended);
+    is_no_leader(within(events.message()).await.unwrap_err());
+    is_no_leader(watches.watch(with_leader(silence())).await.map(drop).unwrap_err());
+    let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    is_no_leader(KvClient::new(way).range(with_leader(read)).await.unwrap_err());
+    patient.ask(RequestUnion::CreateRequest(watch("k", "")));
+    assert!(patient.next().await.created, "whoever does not ask for one stays");
 }

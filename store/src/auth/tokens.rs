@@ -183,8 +183,12 @@ impl Jwt {
         let private = values.get("priv-key").copied();
         let public = values.get("pub-key").copied();
         if is_symmetric(algorithm) {
-            let path = private.or(public).ok_or_else(|| missing("priv-key"))?;
+            // Whoever knows the secret is any user: neither a public key nor nothing is one.
+            let path = private.ok_or_else(|| missing("priv-key"))?;
             let secret = read(path)?;
+            if secret.is_empty() {
+                return Err(TokenError::Key { path: path.to_owned(), reason: "the file is empty".to_owned() });
+            }
             let (sign, verify) = (EncodingKey::from_secret(&secret), DecodingKey::from_secret(&secret));
             return Ok(Self { algorithm, sign: Some(sign), verify, ttl });
         }
@@ -274,6 +278,16 @@ mod tests {
         assert!(tokens.is_ahead(&token, 0, 4) && !tokens.is_ahead(&token, 0, 5) && !tokens.is_ahead(&old, 0, 4));
         for bad in ["jwt", "jwt,sign-method=XX", "jwt,sign-method=RS256", "other", "jwt,x"] {
             assert!(Tokens::new(bad, TTL).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn what_everybody_knows_is_no_secret_to_sign_with() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("key");
+        for (option, content) in [("priv-key", ""), ("pub-key", "a public key")] {
+            std::fs::write(&path, content).unwrap();
+            assert!(Tokens::new(&format!("jwt,sign-method=HS256,{option}={}", path.display()), TTL).is_err(), "{option}");
         }
     }
 }

@@ -198,7 +198,13 @@ fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
 fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send {
     async_stream(move |sender| async move {
         let mut buffer = BytesMut::new();
-        while let Some(frame) = body.frame().await {
+        loop {
+            let frame = tokio::select! {
+                frame = body.frame() => frame,
+                // A watch of a quiet key would outlive its client.
+                () = sender.closed() => None,
+            };
+            let Some(frame) = frame else { return };
             let sent = match frame {
                 Ok(frame) => match frame.into_data() {
                     Ok(data) => {
@@ -318,5 +324,15 @@ mod tests {
         check("grpc-metadata-hasleader", &["hasleader"]);
         check("hasleader", &[]);
         check("grpc-metadata-content-type", &[]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_has_nothing_to_say_ends_when_its_client_goes() {
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
+        let kind = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
+        let (call, said) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
+        let body = Body::new(http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(said)));
+        drop(stream(frames(body, kind)));
+        tokio::time::timeout(std::time::Duration::from_secs(60), call.closed()).await.unwrap();
     }
 }

@@ -35,10 +35,11 @@ impl pb::lease_server::Lease for Services {
         let mut requests = request.into_inner();
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {
+            let mut lost = std::pin::pin!(leader.lost());
             loop {
                 let request = tokio::select! {
                     request = requests.message() => request,
-                    error = leader.lost() => {
+                    error = &mut lost => {
                         drop(sender.send(Err(error.into())).await);
                         return;
                     }
@@ -50,7 +51,10 @@ impl pb::lease_server::Lease for Services {
                 };
                 // With each renewal, which is also a sign of life of the token.
                 let renewed = async { services.of_shown(&shown).await?.lease_keep_alive(request.id).await };
-                let answer = renewed.await.map_err(Status::from);
+                let answer = tokio::select! {
+                    answer = renewed => answer.map_err(Status::from),
+                    error = &mut lost => Err(Status::from(error)),
+                };
                 let ended = answer.is_err();
                 if sender.send(answer).await.is_err() || ended {
                     return;

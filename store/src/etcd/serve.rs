@@ -280,5 +280,6 @@ pub(super) fn admit<B>(handle: &Handle, request: &Request<B>) -> Result<(), Erro
         return Err(Error::NotSupportedForLearner);
     }
     let wants_leader = request.headers().get(REQUIRE_LEADER).is_some_and(|value| value == "true");
-    if wants_leader && handle.core.leader().is_none() { Err(Error::NoLeader) } else { Ok(()) }
+    // Consensus goes on naming a leader from which this member is cut off.
+    if wants_leader && handle.core.leadership.borrow().leader_id.is_none() { Err(Error::NoLeader) } else { Ok(()) }
 }

@@ -39,6 +39,9 @@ use crate::watch::{History, Position};
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 /// The watch that answers about all of them.
 const ALL: i64 = -1;
+/// Time between notes of progress where none is given, and the least: etcd's.
+const NOTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The service.
 #[derive(Clone)]
@@ -247,7 +250,8 @@ impl Session {
         let pace = if position.follows() { &self.outgoing.following } else { &self.handle.served().slow_watches };
         let (pace, last_told) = (Counted::new(pace), Instant::now());
         if notify {
-            self.note.get_or_insert(last_told + self.handle.core.options.watch_progress_interval);
+            let due = last_told + self.note_interval();
+            self.note.get_or_insert(due);
         }
         self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_told });
         let created = self.response(id, current);
@@ -378,9 +382,15 @@ impl Session {
         }
     }
 
+    /// How long a watch that wants notes of progress hears nothing.
+    fn note_interval(&self) -> Duration {
+        let given = self.handle.core.options.watch_progress_interval;
+        if given.is_zero() { NOTE_INTERVAL } else { given.max(NOTE_INTERVAL_MIN) }
+    }
+
     /// Tells those watches how far they have come that want that and have heard nothing for long.
     async fn notify(&mut self) -> Result<(), Gone> {
-        let (now, interval) = (Instant::now(), self.handle.core.options.watch_progress_interval);
+        let (now, interval) = (Instant::now(), self.note_interval());
         let current = self.unpark();
         // Whoever waits for a revision to come is told of those that there are.
         let reading = self.watches.iter_mut().map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));

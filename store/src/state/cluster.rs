@@ -127,9 +127,9 @@ impl Writer<'_> {
         next.change(caller, change)?;
         match change {
             Change::Token(token) => self.applied.tokens.push((token.user.clone(), token.token.clone())),
-            Change::Disable(_) => self.applied.tokens_over.push(None),
-            Change::UserDelete(request) => self.applied.tokens_over.push(Some(request.name.clone())),
-            Change::UserChangePassword(request) => self.applied.tokens_over.push(Some(request.name.clone())),
+            Change::Disable(_) => self.end_tokens(None),
+            Change::UserDelete(request) => self.end_tokens(Some(&request.name)),
+            Change::UserChangePassword(request) => self.end_tokens(Some(&request.name)),
             _ => {}
         }
         if next != *self.memory.auth {
@@ -137,6 +137,12 @@ impl Writer<'_> {
             self.memory.auth = Arc::new(next);
         }
         Ok(())
+    }
+
+    /// Ends the tokens of a user, or of all. Those that were made earlier in the same run of entries are not remembered yet.
+    fn end_tokens(&mut self, user: Option<&str>) {
+        self.applied.tokens.retain(|(name, _)| user.is_some_and(|user| name != user));
+        self.applied.tokens_over.push(user.map(str::to_owned));
     }
 }
 
@@ -169,4 +175,28 @@ fn member_key(prefix: &[u8], member: u64) -> Vec<u8> {
     let mut key = prefix.to_vec();
     key.extend_from_slice(&member.to_be_bytes());
     key
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::state::tests::Real;
+
+    #[test]
+    fn a_token_ends_with_its_password_also_where_both_are_applied_together() {
+        let token = |user: &str, token: &str| Change::Token(wire_pb::AuthToken { user: user.into(), token: token.into() });
+        let changes = [
+            Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() }),
+            token("u", "before"),
+            token("v", "other"),
+            Change::UserChangePassword(pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() }),
+            token("u", "after"),
+        ];
+        let mut real = Real::new();
+        let results = real.apply(&changes.map(|change| Operation::Auth(wire_pb::AuthChange { change: Some(change) })));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        let counts = |token: &str| real.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok();
+        assert_eq!(["before", "other", "after"].map(counts), [false, true, true]);
+    }
 }

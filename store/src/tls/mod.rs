@@ -7,6 +7,7 @@ mod connection;
 mod fresh;
 mod life;
 mod names;
+mod revocation;
 pub mod self_signed;
 #[cfg(test)]
 mod tests;
@@ -18,8 +19,8 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -28,6 +29,7 @@ pub use self::connection::{Callers, Connection, Connector, Dial, Dialing, Io, ac
 pub use self::fresh::{Fresh, Stamp, stamp};
 use self::names::Names;
 pub use self::names::anyone;
+use self::revocation::Revocation;
 use self::verifier::Verifier;
 
 /// PEM files of one identity, and whom it trusts.
@@ -77,7 +79,7 @@ impl TlsFiles {
         let mut provider = rustls::crypto::ring::default_provider();
         if !self.cipher_suites.is_empty() {
             let all = provider.cipher_suites.clone();
-            let known = |name: &String| all.iter().find(|suite| names::of_suite(suite.suite()) == *name).copied();
+            let known = |name: &String| all.iter().find(|suite| names::is_of_suite(name, suite.suite())).copied();
             let wanted = self.cipher_suites.iter().map(|name| known(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
             provider.cipher_suites = wanted.collect::<Result<_, _>>()?;
             // etcd's list is of TLS 1.2; those of 1.3 cannot be chosen there either.
@@ -171,7 +173,7 @@ fn server_verifier(
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
     let (authorities, roots) = authorities(ca)?;
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?;
-    Ok(Verifier::<dyn ServerCertVerifier>::new(authorities, names, verifier))
+    Ok(Verifier::<dyn ServerCertVerifier>::new(authorities, names, verifier, None))
 }
 
 fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
@@ -183,12 +185,22 @@ fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>
     if !content.windows(PEM_BEGIN.len()).any(|part| part == PEM_BEGIN) {
         return Ok(vec![CertificateRevocationListDer::from(content)]);
     }
-    let lists = CertificateRevocationListDer::pem_slice_iter(&content);
-    lists.collect::<Result<_, _>>().map_err(pem(path))
+    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&content).collect::<Result<_, _>>().map_err(pem(path))?;
+    if lists.is_empty() { Err(pem(path)(rustls_pki_types::pem::Error::NoItemsFound)) } else { Ok(lists) }
 }
 
 /// How every PEM file begins a part.
 const PEM_BEGIN: &[u8] = b"-----BEGIN";
+
+/// What a server asks of clients, with what is revoked now.
+fn client_verifier(
+    files: &TlsFiles,
+    roots: &Arc<RootCertStore>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+    Ok(builder.with_crls(revoked(files)?).allow_unknown_revocation_status().build()?)
+}
 
 /// What clients, or peers, meet.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
@@ -198,15 +210,18 @@ pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = match &files.ca {
         Some(ca) => {
             let (authorities, roots) = authorities(Some(ca))?;
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider)
-                .with_crls(revoked(files)?)
-                .allow_unknown_revocation_status()
-                .build()?;
-            builder.with_client_cert_verifier(Verifier::<dyn ClientCertVerifier>::new(authorities, Names::of(files), verifier))
+            let first = client_verifier(files, &roots, &provider)?;
+            let revocation = Revocation::of(files, roots, provider);
+            let verifier = Verifier::<dyn ClientCertVerifier>::new(authorities, Names::of(files), first, revocation);
+            builder.with_client_cert_verifier(verifier)
         }
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(identity);
+    if files.revoked.is_some() {
+        // Whoever resumes a session shows no certificate.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+    }
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

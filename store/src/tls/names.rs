@@ -12,17 +12,17 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::TlsFiles;
 
-/// The name by which etcd's flags know a suite.
-pub(super) fn of_suite(suite: CipherSuite) -> String {
-    let name = format!("{suite:?}");
-    // For these two the shorter name is the one in use.
-    name.strip_suffix("_SHA256").filter(|name| name.ends_with("CHACHA20_POLY1305")).map_or(name.clone(), str::to_owned)
+/// Whether etcd's flags know a suite by a name.
+pub(super) fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
+    let own = format!("{suite:?}").replace("TLS13_", "TLS_");
+    // Two of them have a shorter name too.
+    own == name || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
 }
 
-/// The common name in a certificate's subject.
+/// The common name in a certificate's subject. Of several it is the last, as for Go's programs, which may have signed it as that.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+    let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;
     Some(name.to_owned())
 }
 
@@ -232,11 +232,26 @@ mod tests {
 
     #[test]
     fn suites_have_the_names_that_flags_use() {
-        let names: Vec<_> =
-            rustls::crypto::ring::default_provider().cipher_suites.iter().map(|suite| of_suite(suite.suite())).collect();
-        for wanted in ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"] {
-            assert!(names.iter().any(|name| name == wanted), "{names:?}");
+        let suites = rustls::crypto::ring::default_provider().cipher_suites;
+        let count = |name: &str| suites.iter().filter(|suite| is_of_suite(name, suite.suite())).count();
+        for wanted in [
+            "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+            "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+            "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+            "TLS_AES_256_GCM_SHA384",
+        ] {
+            assert_eq!(count(wanted), 1, "{wanted}");
         }
+        assert_eq!(count("TLS_ECDHE_RSA_WITH_AES_128_GCM"), 0);
         assert_eq!(alert_text("BadCertificate"), "bad certificate");
+    }
+
+    #[test]
+    fn of_two_common_names_the_last_one_counts() {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, "root");
+        params.distinguished_name.push(rcgen::DnType::CustomDnType(vec![2, 5, 4, 3]), "guest");
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        assert_eq!(common_name(certificate.der()).as_deref(), Some("guest"));
     }
 }

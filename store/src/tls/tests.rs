@@ -101,20 +101,66 @@ async fn whoever_comes_has_ten_seconds_to_shake_hands() {
     drop(silent);
 }
 
-#[test]
-fn lists_of_revoked_certificates_come_in_both_forms() {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
-    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+/// A list by which the certificates of these numbers are revoked.
+fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen::CertificateRevocationList {
+    let entry = |number: &u64| rcgen::RevokedCertParams {
+        serial_number: (*number).into(),
+        revocation_time: rcgen::date_time_ymd(2026, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    };
     let list = rcgen::CertificateRevocationListParams {
         this_update: rcgen::date_time_ymd(2026, 1, 1),
         next_update: rcgen::date_time_ymd(2036, 1, 1),
         crl_number: 1_u64.into(),
         issuing_distribution_point: None,
-        revoked_certs: vec![],
+        revoked_certs: numbers.iter().map(entry).collect(),
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(&rcgen::Issuer::new(authority, key)).unwrap();
+    list.signed_by(issuer).unwrap()
+}
+
+#[tokio::test]
+async fn a_certificate_that_was_revoked_is_refused_at_the_next_handshake() {
+    let folder = tempfile::tempdir().unwrap();
+    let (authority_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let mut authority = rcgen::CertificateParams::default();
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    authority.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+    let authority_pem = authority.self_signed(&authority_key).unwrap().pem();
+    let issuer = rcgen::Issuer::new(authority, authority_key);
+    let mut own = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    own.serial_number = Some(7_u64.into());
+    let list = folder.path().join("crl.pem");
+    // With the older version a session can be resumed as soon as hands are shaken.
+    let files = TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(folder.path()) };
+    replace(&files.cert, &own.signed_by(&key, &issuer).unwrap().pem());
+    replace(&files.key, &key.serialize_pem());
+    replace(files.ca.as_ref().unwrap(), &authority_pem);
+    replace(&list, &list_of(&[], &issuer).pem().unwrap());
+    let acceptor = TlsAcceptor::from(server_config(&files).unwrap());
+    let connector = TlsConnector::from(client_config(&files).unwrap());
+    let is_let_in = async || {
+        let (here, there) = tokio::io::duplex(1 << 16);
+        let connecting = connector.connect(ServerName::try_from("localhost").unwrap(), here);
+        let (accepted, connected) = tokio::join!(acceptor.accept(there), connecting);
+        accepted.is_ok() && connected.is_ok()
+    };
+    assert!(is_let_in().await);
+    replace(&list, &list_of(&[7], &issuer).pem().unwrap());
+    assert!(!is_let_in().await);
+    replace(&list, &authority_pem);
+    assert!(!is_let_in().await, "that is no list");
+    replace(&list, &list_of(&[8, 9], &issuer).pem().unwrap());
+    assert!(is_let_in().await);
+}
+
+#[test]
+fn lists_of_revoked_certificates_come_in_both_forms() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let list = list_of(&[], &rcgen::Issuer::new(authority, key));
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("crl");
     for content in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {

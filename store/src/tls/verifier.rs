@@ -15,6 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
 use super::names::Names;
+use super::revocation::Revocation;
 
 /// Verifies as another one does, takes authorities themselves too, and looks at names.
 #[derive(Debug)]
@@ -22,11 +23,18 @@ pub(super) struct Verifier<V: ?Sized> {
     authorities: Vec<CertificateDer<'static>>,
     names: Names,
     inner: Arc<V>,
+    /// Verifies clients in its place, where certificates are revoked.
+    revocation: Option<Revocation>,
 }
 
 impl<V: ?Sized> Verifier<V> {
-    pub(super) fn new(authorities: Vec<CertificateDer<'static>>, names: Names, inner: Arc<V>) -> Arc<Self> {
-        Arc::new(Self { authorities, names, inner })
+    pub(super) fn new(
+        authorities: Vec<CertificateDer<'static>>,
+        names: Names,
+        inner: Arc<V>,
+        revocation: Option<Revocation>,
+    ) -> Arc<Self> {
+        Arc::new(Self { authorities, names, inner, revocation })
     }
 
     /// Whether a refused certificate is an authority that is valid now. webpki has no error of its own for that.
@@ -60,7 +68,8 @@ impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.inner.verify_client_cert(end_entity, intermediates, now) {
+        let fresh = self.revocation.as_ref().map(Revocation::now).transpose()?;
+        match fresh.as_ref().unwrap_or(&self.inner).verify_client_cert(end_entity, intermediates, now) {
             Err(refusal) if !self.takes(&refusal, end_entity, now) => return Err(refusal),
             _ => self.check_names(end_entity)?,
         }

@@ -1,0 +1,42 @@
+//! Lists of revoked certificates that are read again when their file changes: as with etcd, the next handshake knows of it.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{Error, RootCertStore};
+
+use super::{Stamp, TlsFiles, client_verifier, stamp};
+
+/// What verifies clients by the lists that are in their file.
+#[derive(Debug)]
+pub(super) struct Revocation {
+    files: TlsFiles,
+    roots: Arc<RootCertStore>,
+    provider: Arc<CryptoProvider>,
+    read: Mutex<Option<Read>>,
+}
+
+/// The file that was read last, and what was made of it.
+type Read = (Stamp, Arc<dyn ClientCertVerifier>);
+
+impl Revocation {
+    /// None where no such file is named.
+    pub(super) fn of(files: &TlsFiles, roots: Arc<RootCertStore>, provider: Arc<CryptoProvider>) -> Option<Self> {
+        files.revoked.is_some().then(|| Self { files: files.clone(), roots, provider, read: Mutex::new(None) })
+    }
+
+    /// By what is in the file now. While that cannot be read nobody is let in: anybody may be named there.
+    pub(super) fn now(&self) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+        let file = self.files.revoked.as_deref().and_then(stamp);
+        let mut last = self.read.lock();
+        if let Some((_, verifier)) = last.as_ref().filter(|(read, _)| Some(*read) == file) {
+            return Ok(verifier.clone());
+        }
+        let verifier = client_verifier(&self.files, &self.roots, &self.provider)
+            .map_err(|error| Error::General(format!("the list of revoked certificates cannot be used: {error}")))?;
+        *last = file.map(|file| (file, verifier.clone()));
+        Ok(verifier)
+    }
+}
