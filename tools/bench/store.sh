@@ -122,6 +122,28 @@ filled() {
   stop_all
   rm -rf "$work/${1}0-of-1" "$work/$1.snapshot"
 }
+# returning SYSTEM: the last of three members has missed all those keys. How soon it answers, and how long eight slow writers wait meanwhile.
+returning() {
+  local n began loading others seconds=$((10 + keys / 20000))
+  say "$1: a member that has missed $keys keys"
+  for n in 0 1 2; do start "$1" $n; done
+  ready "$1"
+  kill -9 "${pids[${1}2]}"; wait "${pids[${1}2]}" 2>/dev/null || true
+  others=$(ends "$1") others=${others%,*}
+  "$load" "$others" 2 20 0 wait >/dev/null
+  figures "$others" 256 3600 $fill_bytes fill $keys >/dev/null
+  figures "$others" 8 $seconds 256 slow >"$work/$1-beside" &
+  loading=$!
+  sleep 2
+  began=$(now)
+  start "$1" 2
+  "$load" "$(ends "$1" | sed 's/.*,//')" 1 600 0 wait >/dev/null
+  echo $(($(now) - began)) >"$work/$1-return"
+  kill -0 $loading 2>/dev/null || { say "$1 catches up for longer than $seconds s"; exit 1; }
+  wait $loading
+  stop_all
+  rm -rf "$work/$1"?-of-3
+}
 memory_of() {
   awk -v keys="$keys" '{printf "%d MB, %d MB of it anonymous: %d bytes a key more than when empty, %d once it has been started again", $1, $2, ($2 - $4) * 1048576 / keys, ($3 - $4) * 1048576 / keys}' "$work/$1-memory"
 }
@@ -153,6 +175,9 @@ keys_bench() {
   local system
   members=1
   for system in etcd own; do filled $system; done
+  members=3
+  rm -rf "$work"/*-of-3
+  for system in etcd own; do returning $system; done
 }
 
 store_rows() {
@@ -182,5 +207,7 @@ keys_rows() {
 | resident with $keys keys | $(memory_of own) | etcd $etcd_version: $(memory_of etcd) | | 40 bytes a key beyond caches |
 | first answer with $keys keys, after kill -9 | $(cat "$work/own-start") ms | etcd $etcd_version: $(cat "$work/etcd-start") ms | | |
 | longest gap between answers to 8 slow writers while $keys keys are compacted and saved | $(of own slow 4) ms | etcd $etcd_version: $(of etcd slow 4) ms | | |
+| a member of three that has missed $keys keys answers | after $(cat "$work/own-return") ms | etcd $etcd_version: after $(cat "$work/etcd-return") ms | | |
+| longest gap between answers to 8 slow writers at the others meanwhile | $(of own beside 4) ms | etcd $etcd_version: $(of etcd beside 4) ms | | |
 ROWS
 }
