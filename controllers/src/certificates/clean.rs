@@ -1,26 +1,28 @@
 //! Which requests are old enough to go.
 
 use jiff::{SignedDuration, Timestamp};
+use kontiki_api::object::text;
 use serde_json::Value;
 
-use super::{request, sign};
+use super::sign;
 
-const PENDING: SignedDuration = SignedDuration::from_hours(24);
-const DECIDED: SignedDuration = SignedDuration::from_hours(1);
+const WAITING: SignedDuration = SignedDuration::from_hours(24);
+const ENDED: SignedDuration = SignedDuration::from_hours(1);
 
-/// Whether a request has waited for a day, was decided an hour ago, or its certificate is over.
+/// Whether a request has waited a day for its approval or its signer, has had its answer for an hour, or its certificate is over.
 pub fn is_old(object: &Value, now: Timestamp) -> bool {
-    let time = |value: &Value| value.as_str().and_then(|text| text.parse::<Timestamp>().ok());
-    let passed = |since: Timestamp, span: SignedDuration| now.duration_since(since) > span;
-    if object["status"]["certificate"].as_str().and_then(sign::expiry).is_some_and(|end| end < now) {
-        return true;
-    }
-    let decided = object["status"]["conditions"].as_array().into_iter().flatten();
-    let decided = decided.filter_map(|condition| time(&condition["lastUpdateTime"])).max();
-    match decided.filter(|_| request::is_decided(object)) {
-        Some(decided) => passed(decided, DECIDED),
-        None => time(&object["metadata"]["creationTimestamp"]).is_some_and(|created| passed(created, PENDING)),
-    }
+    let passed = |time: &Value, span: SignedDuration| {
+        time.as_str().and_then(|text| text.parse().ok()).is_some_and(|since| now.duration_since(since) > span)
+    };
+    let certificate = text(object, "/status/certificate");
+    let conditions = object["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let has_had_its_time = |condition: &Value| match text(condition, "/type") {
+        "Approved" if certificate.is_empty() => passed(&condition["lastUpdateTime"], WAITING),
+        "Approved" => passed(&condition["lastUpdateTime"], ENDED) || sign::expiry(certificate).is_some_and(|end| end < now),
+        "Denied" | "Failed" => passed(&condition["lastUpdateTime"], ENDED),
+        _ => false,
+    };
+    conditions.iter().any(has_had_its_time) || conditions.is_empty() && passed(&object["metadata"]["creationTimestamp"], WAITING)
 }
 
 #[cfg(test)]
@@ -39,5 +41,15 @@ mod tests {
         denied["status"]["conditions"] = json!([{"type": "Denied", "status": "True", "lastUpdateTime": "2026-01-01T01:00:00Z"}]);
         assert!(!is_old(&denied, at("2026-01-01T02:00:00Z")));
         assert!(is_old(&denied, at("2026-01-01T02:00:01Z")));
+    }
+
+    #[test]
+    fn an_approved_request_waits_a_day_for_its_signer() {
+        let at = |text: &str| text.parse::<Timestamp>().unwrap();
+        let mut request = json!({"status": {"conditions": [{"type": "Approved", "lastUpdateTime": "2026-01-01T00:00:00Z"}]}});
+        assert!(!is_old(&request, at("2026-01-01T23:00:00Z")));
+        assert!(is_old(&request, at("2026-01-02T00:00:01Z")));
+        request["status"]["certificate"] = json!("c29tZQ==");
+        assert!(is_old(&request, at("2026-01-01T01:00:01Z")));
     }
 }

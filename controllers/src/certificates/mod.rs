@@ -11,7 +11,7 @@ mod subject;
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
-use kontiki_api::{registry::reviews::SUBJECT_ACCESS_REVIEWS, resources::CERTIFICATE_SIGNING_REQUESTS};
+use kontiki_api::{object::meta, registry::reviews::SUBJECT_ACCESS_REVIEWS, resources::CERTIFICATE_SIGNING_REQUESTS};
 use kontiki_client::{
     Client, DeleteOptions, Error,
     queue::WorkQueue,
@@ -20,10 +20,13 @@ use kontiki_client::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use crate::run::gone;
 pub use sign::{Signer, SignerError};
 
 /// How often old requests are looked for.
 const CLEAN_PERIOD: Duration = Duration::from_secs(600);
+/// How soon the roles are asked again about a kubelet that they have refused; later, after as long as it has waited.
+const REFUSED_PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// How it begins with the others.
 pub fn start(
@@ -57,15 +60,18 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let now = Timestamp::now();
     if clean::is_old(object, now) {
-        client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &DeleteOptions::default()).await?;
-        return Ok(None);
+        let options = DeleteOptions::with_uid(meta::uid(object));
+        return gone(client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await).map(|()| None);
     }
     if !request::is_decided(object) {
-        approve(client, name, object, now).await?;
-    } else if let Some(signer) = signer.filter(|_| request::wants_certificate(object)) {
+        return approve(client, name, object, now).await.map(Some);
+    }
+    if let Some(signer) = signer.filter(|_| request::wants_certificate(object)) {
         let mut object = object.clone();
         match signer.sign(&object, now) {
             Ok(certificate) => object["status"]["certificate"] = json!(certificate),
+            // Nothing is wrong with the request, and a failure would be for good.
+            Err(error @ SignerError::Expired(_)) => return Err(Error::Configuration(error.to_string())),
             Err(error) => add_condition(&mut object, "Failed", "SignerValidationFailure", &error.to_string(), now),
         }
         client.update_status::<Value>(CERTIFICATE_SIGNING_REQUESTS, "", name, &object).await?;
@@ -73,9 +79,9 @@ async fn reconcile(client: &Client, signer: Option<&Signer>, object: &Value) -> 
     Ok(Some(CLEAN_PERIOD))
 }
 
-/// Approves what a kubelet asks for, if the roles let it.
-async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) -> Result<(), Error> {
-    let Some(permissions) = request::kubelet_permissions(object) else { return Ok(()) };
+/// Approves what a kubelet asks for, if the roles let it; says when to look at it again.
+async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) -> Result<Duration, Error> {
+    let Some(permissions) = request::kubelet_permissions(object) else { return Ok(CLEAN_PERIOD) };
     for (subresource, message) in permissions {
         let spec = &object["spec"];
         let review = json!({
@@ -85,6 +91,7 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
                 "user": spec["username"],
                 "uid": spec["uid"].as_str().unwrap_or_default(),
                 "groups": spec["groups"].as_array().cloned().unwrap_or_default(),
+                "extra": spec["extra"].as_object().cloned().unwrap_or_default(),
                 "resourceAttributes": {
                     "group": "certificates.k8s.io", "resource": "certificatesigningrequests", "verb": "create",
                     "version": "*", "subresource": subresource,
@@ -97,14 +104,16 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
             add_condition(&mut object, "Approved", "AutoApproved", message, now);
             let key = CERTIFICATE_SIGNING_REQUESTS;
             client.update_subresource::<Value>(key, "", name, "approval", &object).await?;
-            return Ok(());
+            return Ok(CLEAN_PERIOD);
         }
     }
-    Ok(())
+    // The binding that lets nodes join may be made just after the first of them has asked.
+    let created = meta::text(object, "creationTimestamp").parse().unwrap_or(now);
+    Ok(Duration::try_from(now.duration_since(created)).unwrap_or_default().clamp(REFUSED_PERIOD_MIN, CLEAN_PERIOD))
 }
 
 fn add_condition(object: &mut Value, kind: &str, reason: &str, message: &str, now: Timestamp) {
-    let time = kontiki_api::object::meta::time(now);
+    let time = meta::time(now);
     let condition = json!({
         "type": kind, "status": "True", "reason": reason, "message": message,
         "lastUpdateTime": time, "lastTransitionTime": time,
@@ -112,4 +121,27 @@ fn add_condition(object: &mut Value, kind: &str, reason: &str, message: &str, no
     let mut conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
     conditions.push(condition);
     object["status"]["conditions"] = Value::Array(conditions);
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use base64::{Engine, prelude::BASE64_STANDARD};
+    use rcgen::{CertificateParams, DnType, KeyPair};
+
+    use super::*;
+    use crate::testing;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_roles_are_soon_asked_again_about_a_kubelet_that_they_have_refused() {
+        let mut parameters = CertificateParams::default();
+        parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+        parameters.distinguished_name.push(DnType::CommonName, "system:node:a");
+        let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+        let asking = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "a"},
+            "spec": {"request": BASE64_STANDARD.encode(pem), "signerName": request::KUBELET_CLIENT, "username": "stranger",
+                "usages": ["digital signature", "client auth"]}});
+        let reviews = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
+        assert!(testing::asked_within(&[start], [asking], [], Duration::from_secs(10), reviews).await > 1);
+    }
 }

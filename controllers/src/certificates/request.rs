@@ -1,6 +1,9 @@
 //! What a request asks for, whether it is decided, and whether its signer may sign it.
 
+use std::net::IpAddr;
+
 use base64::{Engine, prelude::BASE64_STANDARD};
+use rcgen::SanType;
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use serde_json::Value;
 use x509_parser::{
@@ -14,18 +17,33 @@ pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 pub const LEGACY: &str = "kubernetes.io/legacy-unknown";
+/// Usages that say what is done with the key, not for which purpose.
+const OF_KEYS: [&str; 2] = ["digital signature", "key encipherment"];
 
-/// Names of a request.
+/// What a request asks for, and is proved to be of whoever has its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Names {
+pub struct Asked {
     /// The subject as it was written, DER.
     pub subject: Vec<u8>,
+    /// The key with its algorithm as they were written, DER.
+    pub key: Vec<u8>,
     pub common_name: String,
     pub organizations: Vec<String>,
-    /// Alternative names that are DNS names or addresses.
-    pub hosts: usize,
-    /// Other alternative names.
-    pub others: usize,
+    /// Alternative names of the kinds that Kubernetes knows. Whatever else a request has is not signed.
+    pub names: Vec<SanType>,
+}
+
+impl Asked {
+    /// What Kubernetes calls the kinds of its alternative names, in the order in which it objects to them.
+    fn kinds_of_names(&self) -> Vec<&'static str> {
+        let kind = |name: &SanType| match name {
+            SanType::DnsName(_) => "DNS",
+            SanType::Rfc822Name(_) => "Email",
+            SanType::IpAddress(_) => "IP",
+            _ => "URI",
+        };
+        ["DNS", "Email", "IP", "URI"].into_iter().filter(|wanted| self.names.iter().any(|name| kind(name) == *wanted)).collect()
+    }
 }
 
 /// The request itself: what is judged and what is signed are these same bytes. `None` where there is none, and where there
@@ -36,9 +54,10 @@ pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
     CertificateSigningRequestDer::from_pem_slice(&pem).ok().filter(|_| blocks == 1)
 }
 
-/// Reads the names, or says why the request is not to be signed.
-pub fn names(der: &CertificateSigningRequestDer<'_>) -> Result<Names, &'static str> {
+/// Reads a request, or says why it is not to be signed.
+pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<Asked, &'static str> {
     let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
+    parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
     let subject = &parsed.certification_request_info.subject;
     // Who reads another one than is judged here would take the certificate for somebody else's.
     if subject.iter_common_name().count() > 1 {
@@ -48,22 +67,34 @@ pub fn names(der: &CertificateSigningRequestDer<'_>) -> Result<Names, &'static s
         return Err("the subject has an attribute that is no text, use UTF8String");
     }
     let text = |attribute: &AttributeTypeAndValue<'_>| attribute.as_str().map(str::to_owned).ok();
-    let mut names = Names {
+    let mut asked = Asked {
         subject: subject.as_raw().to_vec(),
-        common_name: subject.iter_common_name().find_map(text).ok_or("the subject has no common name")?,
+        key: parsed.certification_request_info.subject_pki.raw.to_vec(),
+        common_name: subject.iter_common_name().find_map(text).unwrap_or_default(),
         organizations: subject.iter_organization().filter_map(text).collect(),
-        ..Names::default()
+        names: Vec::new(),
     };
     for extension in parsed.requested_extensions().into_iter().flatten() {
         let ParsedExtension::SubjectAlternativeName(alternative) = extension else { continue };
         for name in &alternative.general_names {
-            match name {
-                GeneralName::DNSName(_) | GeneralName::IPAddress(_) => names.hosts += 1,
-                _ => names.others += 1,
-            }
+            asked.names.extend(known_name(name)?);
         }
     }
-    Ok(names)
+    Ok(asked)
+}
+
+fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
+    let ascii = |text: &str| text.try_into().map_err(|_| "an alternative name is not ASCII");
+    Ok(Some(match *name {
+        GeneralName::DNSName(text) => SanType::DnsName(ascii(text)?),
+        GeneralName::RFC822Name(text) => SanType::Rfc822Name(ascii(text)?),
+        GeneralName::URI(text) => SanType::URI(ascii(text)?),
+        GeneralName::IPAddress(bytes) => {
+            let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            SanType::IpAddress(address.map_err(|_| "an alternative name is no IP address")?)
+        }
+        _ => return Ok(None),
+    }))
 }
 
 fn has_condition(object: &Value, kinds: &[&str]) -> bool {
@@ -86,42 +117,45 @@ pub fn wants_certificate(object: &Value) -> bool {
 
 /// Usages of a request.
 pub fn usages(object: &Value) -> Vec<&str> {
-    let mut usages: Vec<&str> = object["spec"]["usages"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    usages.sort_unstable();
-    usages
+    object["spec"]["usages"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
 /// Why a signer does not sign a request, if it does not.
-pub fn refuse(object: &Value, names: &Names) -> Option<&'static str> {
-    let usages = usages(object);
-    let is = |sets: [&[&str]; 2]| sets.contains(&usages.as_slice());
-    let node = names.common_name.starts_with("system:node:");
+pub fn refuse(object: &Value, asked: &Asked) -> Option<String> {
+    let (usages, kinds) = (usages(object), asked.kinds_of_names());
+    let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
+    let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");
+    let no_node = || {
+        let is_node = asked.common_name.starts_with("system:node:");
+        (!is_node).then(|| "subject common name does not begin with system:node:".to_owned())
+    };
     match object["spec"]["signerName"].as_str().unwrap_or_default() {
-        CLIENT if !usages.contains(&"client auth") => Some("expected usages to contain \"client auth\""),
-        CLIENT if usages.iter().any(|usage| !matches!(*usage, "client auth" | "digital signature" | "key encipherment")) => {
-            Some("usages did not match expected [client auth digital signature key encipherment]")
+        CLIENT => match usages.iter().find(|usage| **usage != "client auth" && !OF_KEYS.contains(usage)) {
+            Some(other) => Some(format!("invalid usage for client certificate: {other}")),
+            None => (!usages.contains(&"client auth"))
+                .then(|| "missing required usage for client certificate: client auth".to_owned()),
+        },
+        KUBELET_CLIENT | KUBELET_SERVING if asked.organizations != ["system:nodes"] => {
+            Some("subject organization is not system:nodes".to_owned())
         }
-        KUBELET_CLIENT | KUBELET_SERVING if names.organizations != ["system:nodes"] => {
-            Some("subject organization is not system:nodes")
-        }
-        KUBELET_CLIENT | KUBELET_SERVING if !node => Some("subject common name does not begin with system:node: prefix"),
-        KUBELET_CLIENT if names.hosts + names.others > 0 => {
-            Some("DNS, IP, email and URI subject alternative names are not allowed")
-        }
-        KUBELET_CLIENT
-            if !is([&["client auth", "digital signature", "key encipherment"], &["client auth", "digital signature"]]) =>
-        {
-            Some("usages did not match expected [client auth digital signature]")
-        }
-        KUBELET_SERVING if names.hosts == 0 => Some("DNS or IP subjectAltName is required"),
-        KUBELET_SERVING if names.others > 0 => Some("email and URI subject alternative names are not allowed"),
-        KUBELET_SERVING
-            if !is([&["digital signature", "key encipherment", "server auth"], &["digital signature", "server auth"]]) =>
-        {
-            Some("usages did not match expected [digital signature server auth]")
-        }
+        KUBELET_CLIENT => kinds.first().map(not_allowed).or_else(no_node).or_else(|| mismatch(&usages, "client auth")),
+        KUBELET_SERVING if !kinds.iter().any(|kind| is_host(kind)) => Some("DNS or IP subjectAltName is required".to_owned()),
+        KUBELET_SERVING => kinds
+            .iter()
+            .find(|kind| !is_host(kind))
+            .map(not_allowed)
+            .or_else(|| mismatch(&usages, "server auth"))
+            .or_else(no_node),
         _ => None,
     }
+}
+
+/// What is wrong with usages that are not a kubelet's for one purpose. Only keys of RSA encipher.
+fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
+    let mut allowed = [OF_KEYS[0], OF_KEYS[1], purpose];
+    allowed.sort_unstable();
+    let fits = usages.iter().all(|usage| allowed.contains(usage)) && usages.contains(&OF_KEYS[0]) && usages.contains(&purpose);
+    (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 
 /// Permissions of which one lets a kubelet have its client certificate at once, with what is said then; `None` for
@@ -130,9 +164,9 @@ pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static
     if object["spec"]["signerName"] != KUBELET_CLIENT {
         return None;
     }
-    let names = names(&der(object)?).ok().filter(|names| refuse(object, names).is_none())?;
+    let asked = read(&der(object)?).ok().filter(|asked| refuse(object, asked).is_none())?;
     let mut permissions = Vec::new();
-    if object["spec"]["username"] == names.common_name.as_str() {
+    if object["spec"]["username"] == asked.common_name.as_str() {
         let message = "Auto approving self kubelet client certificate after SubjectAccessReview.";
         permissions.push(("selfnodeclient", message));
     }

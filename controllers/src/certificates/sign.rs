@@ -2,7 +2,9 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
-use rcgen::{CertificateSigningRequestParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SigningKey};
+use rcgen::{
+    CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm, SigningKey,
+};
 use serde_json::Value;
 
 use super::{key, request, subject};
@@ -13,6 +15,8 @@ const SECONDS_MAX: i64 = 365 * 24 * 3600;
 const SECONDS_MIN: i64 = 600;
 /// Seconds that a clock may be behind.
 const BACKDATE: i64 = 300;
+/// Of a life of so many seconds or more, those before now are a part.
+const SECONDS_LONG: i64 = 8 * 3600;
 
 /// Why nothing is signed.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +29,10 @@ pub enum SignerError {
     NoRequest,
     /// The signer does not sign this.
     #[error("{0}")]
-    Refused(&'static str),
+    Refused(String),
+    /// The authority is over.
+    #[error("the signer has expired: NotAfter={0}; renew the cluster's authority")]
+    Expired(Timestamp),
     /// No certificate can say when it ends.
     #[error("the time is out of range")]
     Time,
@@ -37,35 +44,56 @@ pub enum SignerError {
 /// The authority.
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
+    /// Its own end, which nothing that it signs outlives.
+    end: Timestamp,
+}
+
+/// Holds the place of a request's key, and gives the certificate an identifier that follows from that.
+struct StandIn<'a>(&'a [u8]);
+
+impl PublicKeyData for StandIn<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ED25519
+    }
 }
 
 impl Signer {
     /// From certificate and key in PEM.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, SignerError> {
-        Ok(Self { issuer: Issuer::from_ca_cert_pem(certificate, key::from_pem(key)?)? })
+        let issuer = Issuer::from_ca_cert_pem(certificate, key::from_pem(key)?)?;
+        Ok(Self { issuer, end: end_of(certificate.as_bytes()).ok_or(SignerError::Time)? })
     }
 
     /// The certificate for an approved request, as its status carries it: PEM in base64.
     pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
         let der = request::der(object).ok_or(SignerError::NoRequest)?;
-        let names = request::names(&der).map_err(SignerError::Refused)?;
-        if let Some(why) = request::refuse(object, &names) {
+        let asked = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
+        if let Some(why) = request::refuse(object, &asked) {
             return Err(SignerError::Refused(why));
         }
-        let mut asked = CertificateSigningRequestParams::from_der(&der)?;
+        if now >= self.end {
+            return Err(SignerError::Expired(self.end));
+        }
         let seconds = object["spec"]["expirationSeconds"].as_i64().unwrap_or(SECONDS_MAX).clamp(SECONDS_MIN, SECONDS_MAX);
-        let begin = now.as_second() - BACKDATE;
+        let end = now.as_second() + if seconds < SECONDS_LONG { seconds } else { seconds - BACKDATE };
         let time = |second: i64| time::OffsetDateTime::from_unix_timestamp(second).map_err(|_| SignerError::Time);
-        asked.params.not_before = time(begin)?;
-        asked.params.not_after = time(now.as_second() + seconds)?;
-        asked.params.is_ca = rcgen::IsCa::ExplicitNoCa;
-        asked.params.use_authority_key_identifier_extension = true;
         let usages = request::usages(object);
-        asked.params.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
-        asked.params.extended_key_usages = usages.iter().filter_map(|usage| extended_usage(usage)).collect();
-        let made = asked.signed_by(&self.issuer)?;
+        let mut parameters = CertificateParams::default();
+        (parameters.not_before, parameters.not_after) = (time(now.as_second() - BACKDATE)?, time(end.min(self.end.as_second()))?);
+        // The library would derive it from the key, which a renewal may keep (RFC 5280, 4.1.2.2).
+        parameters.serial_number = Some(uuid::Uuid::new_v4().as_bytes().to_vec().into());
+        parameters.is_ca = rcgen::IsCa::ExplicitNoCa;
+        parameters.use_authority_key_identifier_extension = true;
+        parameters.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
+        parameters.extended_key_usages = usages.iter().filter_map(|usage| extended_usage(usage)).collect();
+        parameters.subject_alt_names = asked.names;
+        let made = parameters.signed_by(&StandIn(&asked.key), &self.issuer)?;
         let sign = |signed: &[u8]| self.issuer.key().sign(signed).ok();
-        let made = subject::replace(made.der(), &names.subject, sign).ok_or(SignerError::Subject)?;
+        let made = subject::replace(made.der(), &asked.subject, &asked.key, sign).ok_or(SignerError::Subject)?;
         Ok(BASE64_STANDARD.encode(pem(&made)))
     }
 }
@@ -105,8 +133,11 @@ fn extended_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
 
 /// When the certificate of a status ends.
 pub fn expiry(encoded: &str) -> Option<Timestamp> {
-    let pem = BASE64_STANDARD.decode(encoded).ok()?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
+    end_of(&BASE64_STANDARD.decode(encoded).ok()?)
+}
+
+fn end_of(pem: &[u8]) -> Option<Timestamp> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
     let certificate = pem.parse_x509().ok()?;
     Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
 }
@@ -114,7 +145,7 @@ pub fn expiry(encoded: &str) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, string::BmpString};
+    use rcgen::{BasicConstraints, DistinguishedName, DnType, DnValue, IsCa, string::BmpString};
     use serde_json::json;
 
     use super::*;
@@ -191,7 +222,7 @@ mod tests {
     fn a_signer_signs_what_it_is_for() {
         let refused = |object: &Value| signer().sign(object, Timestamp::UNIX_EPOCH).unwrap_err().to_string();
         let server = object(request::CLIENT, "jane", "developers", &["server auth"]);
-        assert_eq!(refused(&server), "expected usages to contain \"client auth\"");
+        assert_eq!(refused(&server), "invalid usage for client certificate: server auth");
         let usages = ["digital signature", "client auth"];
         let stranger = object(request::KUBELET_CLIENT, "system:node:a", "developers", &usages);
         assert_eq!(refused(&stranger), "subject organization is not system:nodes");
@@ -200,7 +231,43 @@ mod tests {
         let permissions: Vec<&str> = request::kubelet_permissions(&node).unwrap().into_iter().map(|(name, _)| name).collect();
         assert_eq!(permissions, ["selfnodeclient", "nodeclient"]);
         assert_eq!(request::kubelet_permissions(&stranger), None);
+        let of_node = |signer: &str, usages: &[&str]| refused(&object(signer, "system:node:a", "system:nodes", usages));
+        assert_eq!(
+            of_node(request::KUBELET_CLIENT, &["client auth"]),
+            "usages did not match [client auth digital signature key encipherment]"
+        );
+        assert_eq!(of_node(request::KUBELET_SERVING, &usages), "DNS or IP subjectAltName is required");
+        assert_eq!(refused(&by_openssl(request::KUBELET_CLIENT, &usages)), "DNS subjectAltNames are not allowed");
     }
+
+    /// A node's request as openssl makes it: a key of P-384 that signs a SHA-256, and extensions beside its names.
+    fn by_openssl(signer: &str, usages: &[&str]) -> Value {
+        json!({"spec": {"request": BASE64_STANDARD.encode(include_str!("request.pem")), "signerName": signer, "usages": usages}})
+    }
+
+    #[test]
+    fn a_certificate_has_the_key_and_names_that_were_asked_for_and_a_number_of_its_own() {
+        let (signer, object) = (signer(), by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]));
+        let made = [(); 2].map(|()| BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap());
+        let made = made.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
+        let [first, second] = made.each_ref().map(|pem| pem.parse_x509().unwrap());
+        assert_eq!(first.public_key().raw, request::read(&request::der(&object).unwrap()).unwrap().key);
+        let curve = first.public_key().algorithm.parameters.as_ref().unwrap().as_oid().unwrap();
+        assert_eq!(curve.to_id_string(), "1.3.132.0.34");
+        assert_eq!(first.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 2);
+        assert!(!first.is_ca());
+        assert_ne!(first.raw_serial(), second.raw_serial());
+    }
+
+    #[test]
+    fn nothing_outlives_its_authority() {
+        let authority = include_str!("p384.pem");
+        let (signer, end) = (Signer::from_pem(authority, authority).unwrap(), end_of(authority.as_bytes()).unwrap());
+        let asked = object(request::CLIENT, "jane", "developers", &["client auth"]);
+        assert_eq!(expiry(&signer.sign(&asked, end - jiff::SignedDuration::from_mins(1)).unwrap()), Some(end));
+        assert!(matches!(signer.sign(&asked, end), Err(SignerError::Expired(_))));
+    }
+
     #[test]
     fn nothing_is_signed_but_what_was_judged() {
         let (group, user) = (DnType::OrganizationName, DnType::CommonName);

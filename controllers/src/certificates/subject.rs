@@ -1,17 +1,18 @@
-//! Gives a certificate the subject that was asked for, letter for letter. Pure.
+//! Gives a certificate the subject and the key that were asked for, letter for letter. Pure.
 //!
-//! The library that makes certificates knows one value of each attribute, and a user may be in many groups.
+//! The library that makes certificates knows one value of each attribute, and a user may be in many groups; and of keys it knows only
+//! those that it could sign with.
 
 use x509_parser::asn1_rs::{Any, BitString, FromDer, Sequence, ToDer};
 
-/// Where the subject stands in what is signed: after version, number, algorithm, issuer and time.
+/// Where the subject stands in what is signed: after version, number, algorithm, issuer and time. Its key follows.
 const SUBJECT: usize = 5;
 
-/// The certificate with another subject and the signature of that; `None` if it is none. All are DER.
-pub fn replace(certificate: &[u8], subject: &[u8], sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
+/// The certificate with another subject and key, and the signature of that; `None` if it is none. All are DER.
+pub fn replace(certificate: &[u8], subject: &[u8], key: &[u8], sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let [signed, algorithm, _] = fields(certificate)?[..] else { return None };
     let mut signed = fields(signed)?;
-    *signed.get_mut(SUBJECT)? = subject;
+    signed.get_mut(SUBJECT..SUBJECT + 2)?.copy_from_slice(&[subject, key]);
     let signed = sequence(&signed)?;
     let signature = BitString::new(0, &sign(&signed)?).to_der_vec().ok()?;
     sequence(&[&signed, algorithm, &signature])
