@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::{Operation, Request, lookup},
-    handlers::{body, delete, encode},
+    handlers::{body, delete, encode, write::check_namespace},
     negotiate,
     response::Body,
     service::{ApiServer, Call},
@@ -51,7 +51,9 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
     if meta::name(&eviction) != name {
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
-    let asked = eviction["deleteOptions"]["dryRun"] == json!(["All"]);
+    check_namespace(&mut eviction, pods, &call.info.namespace)?;
+    // Whatever the deletion does not take for a real one charges no budget and marks no pod.
+    let asked = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
     request.dry_run |= asked;
     server.admission.admit(server, &request, &mut eviction, &Value::Null).await?;

@@ -54,32 +54,35 @@ async fn run(client: Client, cancel: CancellationToken) {
 }
 
 async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option<Duration>, Error> {
-    for (name, rules) in plan(roles) {
-        let patch = Patch::Merge(json!({ "rules": rules }));
-        client.patch::<Value>(CLUSTER_ROLES, "", &name, None, patch).await?;
+    // A role that cannot be written holds up no other.
+    let mut result = Ok(None);
+    for (role, rules) in plan(roles) {
+        // Somebody may have given it rules of its own meanwhile.
+        let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }));
+        let written = client.patch::<Value>(CLUSTER_ROLES, "", &role.name, None, patch).await;
+        result = crate::run::gone(written.map(drop)).and(result);
     }
-    Ok(None)
+    result
 }
 
-/// Roles whose rules are not what they select, and what these should be.
-fn plan(roles: &[Arc<ClusterRole>]) -> Vec<(String, Vec<Value>)> {
+/// Roles whose rules are not what they select, and what these should be: by selectors, and for each by names.
+fn plan(roles: &[Arc<ClusterRole>]) -> Vec<(&Meta, Vec<Value>)> {
     let mut sorted: Vec<&Arc<ClusterRole>> = roles.iter().collect();
     sorted.sort_by(|one, other| one.metadata.name.cmp(&other.metadata.name));
     let mut changes = Vec::new();
-    for role in &sorted {
+    for &role in &sorted {
         let Some(aggregation) = &role.aggregation_rule else { continue };
         let selectors: Vec<LabelSelector> = aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
         let mut rules: Vec<Value> = Vec::new();
-        let selected = sorted.iter().filter(|other| {
-            other.metadata.name != role.metadata.name && selectors.iter().any(|selector| selector.matches(&other.metadata.labels))
-        });
+        let others = || sorted.iter().filter(|other| other.metadata.name != role.metadata.name);
+        let selected = selectors.iter().flat_map(|selector| others().filter(|other| selector.matches(&other.metadata.labels)));
         for rule in selected.flat_map(|other| other.rules.iter().flatten()) {
             if !rules.contains(rule) {
                 rules.push(rule.clone());
             }
         }
         if role.rules.as_deref().unwrap_or_default() != rules {
-            changes.push((role.metadata.name.clone(), rules));
+            changes.push((&role.metadata, rules));
         }
     }
     changes
@@ -101,7 +104,33 @@ mod tests {
         };
         let parts = [part("b", json!([list, get])), part("a", json!([get]))];
         let all = [parts[0].clone(), view(Value::Null), parts[1].clone()];
-        assert_eq!(plan(&all), [("view".to_owned(), vec![get.clone(), list.clone()])]);
+        assert_eq!(plan(&all), [(&all[1].metadata, vec![get.clone(), list.clone()])]);
         assert_eq!(plan(&[parts[0].clone(), view(json!([get, list])), parts[1].clone()]), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rules_follow_the_order_of_selectors_though_another_role_cannot_be_written() {
+        let role = |name: &str| {
+            json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
+                "metadata": {"name": name, "labels": {"is": name}}, "rules": [{"verbs": [name]}]})
+        };
+        let gathering = |name: &str| {
+            let mut role = role(name);
+            role["aggregationRule"] =
+                json!({"clusterRoleSelectors": [{"matchLabels": {"is": "list"}}, {"matchLabels": {"is": "get"}}]});
+            role
+        };
+        let refusal = json!({"kind": "Status", "code": 403, "reason": "Forbidden"});
+        let documents = [("/apis/rbac.authorization.k8s.io/v1/clusterroles/first", refusal)];
+        let roles = [role("get"), role("list"), gathering("first"), gathering("second")];
+        let has_both = |role: &Value| role["rules"] == json!([{"verbs": ["list"]}, {"verbs": ["get"]}]);
+        crate::testing::work_until_changed(
+            &[start],
+            roles,
+            documents,
+            ("rbac.authorization.k8s.io/v1/clusterroles", "/second"),
+            has_both,
+        )
+        .await;
     }
 }

@@ -117,17 +117,17 @@ impl Added {
     }
 }
 
-/// Kinds of groups that are not built in, in their preferred versions, or in another one where that lacks them. A server that does
+/// Kinds of group versions that are not built in, in their preferred versions, or in another one where that lacks them. A server that does
 /// not answer hides only its own.
 pub async fn added(client: &Client) -> Result<Added, Error> {
-    let known: HashSet<&str> = registry::all().iter().map(|resource| resource.key.group).collect();
+    let built_in = || registry::all().iter().map(|resource| resource.key);
     let groups: Groups = get(client, "/apis".to_owned()).await?;
-    let others = groups.groups.into_iter().filter(|group| !known.contains(group.name.as_str()));
-    let asked = others.flat_map(Group::versions).map(async |(group, version)| {
+    let is_added = |(group, version): &(String, String)| !built_in().any(|key| key.group == group && key.version == version);
+    let asked = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(async |(group, version)| {
         let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
         (group, version, found)
     });
-    let (mut added, mut seen) = (Added::default(), HashSet::new());
+    let (mut added, mut seen) = (Added::default(), built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>());
     for (group, version, found) in join_all(asked).await {
         match found {
             Ok(found) => {

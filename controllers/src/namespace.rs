@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use http::Method;
 use jiff::Timestamp;
 use kontiki_api::resources::{NAMESPACES, PODS, ResourceKey};
-use kontiki_client::{DeleteOptions, Error, List, ListParams, PropagationPolicy, reflector::ObjectKey};
+use kontiki_client::{Client, DeleteOptions, Error, ListParams, PropagationPolicy, reflector::ObjectKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,8 @@ use crate::{
 
 /// How soon, and how late, a namespace that still holds something is looked at again.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Objects that are read at a time.
+const PAGE: u32 = 500;
 /// The finalizer that is ours.
 const FINALIZER: &str = "kubernetes";
 
@@ -61,6 +63,27 @@ pub struct Progress {
     pub remaining: BTreeMap<String, usize>,
     /// Objects that finalizers hold, by finalizer.
     pub finalizers: BTreeMap<String, usize>,
+}
+
+/// What is left of one kind.
+#[derive(Debug, Default)]
+struct Left {
+    objects: usize,
+    /// How many of them each finalizer holds.
+    finalizers: BTreeMap<String, usize>,
+}
+
+impl Progress {
+    fn note(&mut self, kind: ResourceKey, left: Result<Left, Error>) {
+        match left {
+            Ok(Left { objects: 0, .. }) => {}
+            Ok(Left { objects, finalizers }) => {
+                self.remaining.insert(format!("{}.{}", kind.plural, kind.group), objects);
+                finalizers.into_iter().for_each(|(name, count)| *self.finalizers.entry(name).or_default() += count);
+            }
+            Err(error) => self.failures.push(error.to_string()),
+        }
+    }
 }
 
 /// Conditions in order, and what they say when all is well.
@@ -115,54 +138,67 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::controller(context, &queue, "namespace", cancel, reconcile)
 }
 
+impl Namespace {
+    fn waits_for_us(&self) -> bool {
+        self.metadata.is_deleted() && self.spec.finalizers.iter().any(|one| one == FINALIZER)
+    }
+}
+
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let name = &key.name;
-    let Some(namespace) = context.namespaces.get("", name) else { return Ok(None) };
-    if !namespace.metadata.is_deleted() || !namespace.spec.finalizers.iter().any(|one| one == FINALIZER) {
+    let (client, name) = (context.client(), &key.name);
+    if !context.namespaces.get("", name).is_some_and(|namespace| namespace.waits_for_us()) {
         return Ok(None);
     }
-    let mut progress = Progress::default();
-    let mut left = empty(&context, PODS, true, name, &mut progress).await;
-    if left == 0 {
-        let mut kinds = discovery::built_in();
-        match discovery::added(context.client()).await {
-            Ok(added) => {
-                progress.discovery = added.problem();
-                kinds.extend(added.served);
-            }
-            Err(error) => progress.discovery = Some(error.to_string()),
-        }
-        let deletable = |kind: &&Served| kind.key.namespaced && kind.key != PODS && kind.can("delete") && kind.can("list");
-        let works = kinds.iter().filter(deletable).map(async |kind| {
-            let mut own = Progress::default();
-            let left = empty(&context, kind.key, kind.can("deletecollection"), name, &mut own).await;
-            (left, own)
-        });
-        for (count, own) in futures::future::join_all(works).await {
-            left += count;
-            progress.failures.extend(own.failures);
-            progress.remaining.extend(own.remaining);
-            own.finalizers.into_iter().for_each(|(name, count)| *progress.finalizers.entry(name).or_default() += count);
-        }
-    } else {
-        // As long as there are pods nothing else is touched, nor told.
-        progress = Progress { failures: progress.failures, ..Progress::default() };
+    // Content is deleted by the namespace's name, which a new one may have by now.
+    let object: Value = match client.get(NAMESPACES, "", name).await {
+        Err(error) if error.is_not_found() => return Ok(None),
+        found => found?,
+    };
+    let undecodable = |error: serde_json::Error| Error::Decode { path: NAMESPACES.path("", name), message: error.to_string() };
+    let namespace = Namespace::deserialize(&object).map_err(undecodable)?;
+    if !namespace.waits_for_us() {
+        return Ok(None);
     }
+    let (is_empty, progress) = empty_all(client, name).await;
     let found = report(&conditions(&namespace.status), &progress, Timestamp::now());
     let written =
         write_status(&context, NAMESPACES, &namespace.metadata, &namespace.status, &json!({ "conditions": found })).await;
-    if left > 0 || progress.discovery.is_some() || !progress.failures.is_empty() {
+    if !is_empty {
         return Ok(Some(again(namespace.metadata.deletion_timestamp, Timestamp::now())));
     }
-    written?;
-    let finalizers: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
-    let body = json!({
-        "apiVersion": "v1", "kind": "Namespace",
-        "metadata": { "name": name, "uid": namespace.metadata.uid },
-        "spec": { "finalizers": finalizers },
-    });
-    let done = context.client().update_subresource::<Value>(NAMESPACES, "", name, "finalize", &body).await;
-    gone(done.map(drop)).map(|()| None)
+    // With its version, so that no finalizer comes back that another has taken off meanwhile.
+    let mut object = written?.unwrap_or(object);
+    let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
+    object["spec"]["finalizers"] = json!(others);
+    gone(client.update_subresource::<Value>(NAMESPACES, "", name, "finalize", &object).await.map(drop)).map(|()| None)
+}
+
+/// Deletes the pods of a namespace, and all else once they are gone; says whether nothing can be left, and what is to be told.
+async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
+    let mut progress = Progress::default();
+    let pods = empty(client, PODS, true, namespace).await;
+    if pods.as_ref().is_ok_and(|left| left.objects > 0) {
+        // As long as there are pods nothing else is touched, nor told.
+        return (false, progress);
+    }
+    progress.note(PODS, pods);
+    let mut kinds = discovery::built_in();
+    match discovery::added(client).await {
+        Ok(added) => {
+            progress.discovery = added.problem();
+            kinds.extend(added.served);
+        }
+        Err(error) => progress.discovery = Some(error.to_string()),
+    }
+    let deletable = |kind: &&Served| kind.key.namespaced && kind.key != PODS && kind.can("delete");
+    let works = kinds
+        .iter()
+        .filter(deletable)
+        .map(async |kind| (kind.key, empty(client, kind.key, kind.can("deletecollection"), namespace).await));
+    for (kind, left) in futures::future::join_all(works).await {
+        progress.note(kind, left);
+    }
+    (progress == Progress::default(), progress)
 }
 
 /// How soon to look again, by when the namespace was deleted: what has not gone for long is not about to go.
@@ -171,40 +207,45 @@ fn again(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
     (age / 10).clamp(AGAIN.0, AGAIN.1)
 }
 
-/// Deletes all objects of a kind, at once or, where its server cannot do that, one by one; returns how many are left, and notes them.
-async fn empty(context: &Context, kind: ResourceKey, at_once: bool, namespace: &str, progress: &mut Progress) -> usize {
-    let client = context.client();
-    let params = ListParams { limit: 500, ..ListParams::default() };
-    let list = async || client.list::<Bare>(kind, namespace, &params).await.map(|list: List<Bare>| list.items);
-    let left = async {
-        if at_once {
-            let body = br#"{"propagationPolicy":"Background"}"#;
-            client.request(Method::DELETE, kind.path(namespace, ""), "application/json", body.as_slice().into()).await?;
-        } else {
-            let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::default() };
-            for object in list().await? {
-                gone(client.delete(kind, namespace, &object.metadata.name, &options).await)?;
-            }
+/// Deletes all objects of a kind, at once or, where its server cannot do that, one by one; returns what is left of them.
+async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &str) -> Result<Left, Error> {
+    let body = br#"{"propagationPolicy":"Background"}"#.as_slice();
+    let delete_all = async || client.request(Method::DELETE, kind.path(namespace, ""), "application/json", body.into()).await;
+    if !at_once || if_served(delete_all().await)?.is_none() {
+        let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::default() };
+        let mut names = Vec::new();
+        each_object(client, kind, namespace, |object| names.push(object.name)).await?;
+        for name in names {
+            if_served(client.delete(kind, namespace, &name, &options).await)?;
         }
-        list().await
+    }
+    let mut left = Left::default();
+    let count = |object: Meta| {
+        left.objects += 1;
+        object.finalizers.into_iter().for_each(|finalizer| *left.finalizers.entry(finalizer).or_default() += 1);
     };
-    match left.await {
-        Ok(left) => {
-            if !left.is_empty() {
-                progress.remaining.insert(format!("{}.{}", kind.plural, kind.group), left.len());
-            }
-            for finalizer in left.iter().flat_map(|object| &object.metadata.finalizers) {
-                *progress.finalizers.entry(finalizer.clone()).or_default() += 1;
-            }
-            left.len()
+    each_object(client, kind, namespace, count).await?;
+    Ok(left)
+}
+
+/// Looks at each object, page by page. A kind that is not there any more, or cannot be listed, has none.
+async fn each_object(client: &Client, kind: ResourceKey, namespace: &str, mut look: impl FnMut(Meta)) -> Result<(), Error> {
+    let mut params = ListParams { limit: PAGE, ..ListParams::default() };
+    while let Some(page) = if_served(client.list::<Bare>(kind, namespace, &params).await)? {
+        page.items.into_iter().for_each(|object| look(object.metadata));
+        params.continue_token = page.metadata.continue_token;
+        if params.continue_token.is_empty() {
+            break;
         }
-        // A kind that is not there any more has nothing left.
-        Err(error) if error.is_not_found() => 0,
-        Err(Error::Status(status)) if status.code == 405 => 0,
-        Err(error) => {
-            progress.failures.push(error.to_string());
-            0
-        }
+    }
+    Ok(())
+}
+
+/// An answer, unless the server has no such thing or no such verb for it.
+fn if_served<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
+    match answer {
+        Err(error) if error.status().is_some_and(|status| matches!(status.code, 404 | 405)) => Ok(None),
+        answer => answer.map(Some),
     }
 }
 
@@ -213,15 +254,18 @@ mod tests {
     use super::*;
     use crate::testing;
 
+    fn ending() -> Value {
+        json!({"apiVersion": "v1", "kind": "Namespace", "spec": {"finalizers": [FINALIZER, "example.com/other"]},
+            "metadata": {"name": "n", "deletionTimestamp": "2026-01-01T00:00:00Z", "labels": {"of": "me"}}})
+    }
+
     /// How often a path is asked for while a namespace ends, where a group has these versions, each with these resources.
     async fn asked(versions: [(&'static str, &'static str, Value); 2], more: (&'static str, Value), path: &str) -> usize {
-        let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "spec": {"finalizers": [FINALIZER]},
-            "metadata": {"name": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let names = json!([{"version": versions[0].0}, {"version": versions[1].0}]);
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
         let resources = versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
         let documents = [("/apis", json!({"groups": [group]})), more].into_iter().chain(resources);
-        testing::asked_within(&[start], [namespace], documents, Duration::from_secs(1), path).await
+        testing::asked_within(&[start], [ending()], documents, Duration::from_secs(1), path).await
     }
 
     fn resource(name: &str, verbs: &[&str]) -> Value {
@@ -252,6 +296,40 @@ mod tests {
         let singles =
             ("/apis/example.com/v1/namespaces/n/singles", json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]}));
         assert!(asked(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_namespace_of_the_same_name_keeps_what_it_has() {
+        let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
+        let (documents, time) = ([("/api/v1/namespaces/n", new)], Duration::from_secs(1));
+        assert_eq!(testing::asked_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_namespace_loses_our_finalizer_and_nothing_else() {
+        let is_let_go = |namespace: &Value| {
+            namespace["spec"]["finalizers"] == json!(["example.com/other"]) && namespace["metadata"]["labels"]["of"] == "me"
+        };
+        let documents = [("/apis", json!({"groups": []}))];
+        testing::work_until_changed(&[start], [ending()], documents, ("v1/namespaces", "/n"), is_let_go).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_will_not_delete_at_once_after_all_is_asked_one_by_one() {
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "n"}});
+        let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
+        let (documents, path) = ([("DELETE /api/v1/namespaces/n/configmaps", refusal)], "/api/v1/namespaces/n/configmaps/a");
+        assert!(testing::asked_within(&[start], [ending(), map], documents, Duration::from_secs(1), path).await > 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_added_to_a_built_in_group_goes_with_its_namespace() {
+        let versions = json!([{"version": "v1"}, {"version": "v9"}]);
+        let group = json!({"name": "networking.k8s.io", "preferredVersion": versions[0], "versions": versions});
+        let resources = json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
+        let documents = [("/apis", json!({"groups": [group]})), ("/apis/networking.k8s.io/v9", resources)];
+        let path = "/apis/networking.k8s.io/v9/namespaces/n/nets";
+        assert!(testing::asked_within(&[start], [ending()], documents, Duration::from_secs(1), path).await > 0);
     }
 
     #[test]

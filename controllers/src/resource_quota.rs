@@ -1,7 +1,7 @@
 //! Resource quotas: what their namespaces use, counted from what is there.
 //!
-//! Admission charges what it admits; this controller counts again: when a quota changes, when something that it counts is gone
-//! or has ended, and a while after a charge, which may have been for what was never stored. The quota is read before the objects
+//! Admission charges what it admits; this controller counts again: when a quota changes, when something that it counts is gone,
+//! has ended or needs less, and a while after a charge, which may have been for what was never stored. The quota is read before the objects
 //! and written with its version, so that a charge in between makes it count again.
 
 use std::{
@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use kontiki_api::{
     quota::{self, Evaluator, ExtendedResources, List},
     registry,
-    resources::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, ResourceKey},
+    resources::{DEVICE_CLASSES, PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, ResourceKey, SERVICES},
 };
 use kontiki_client::{Client, Error, ListParams, reflector::ObjectKey};
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::Context,
     discovery,
-    model::{Meta, Pod, objects},
+    model::{Meta, objects},
     run::{self, Reconciled},
 };
 
@@ -71,26 +71,46 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         Some(_) => add.add_after(change.key.clone(), CHARGED),
         None => {}
     });
-    let (all, add) = (Arc::downgrade(context), Arc::clone(&queue));
-    let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str| {
-        let Some(context) = all.upgrade() else { return };
-        let name = (kind.group.to_owned(), kind.plural.to_owned());
-        let quotas = context.quotas.in_namespace(namespace);
-        let concerned = quotas.iter().filter(|quota| counted(&List::parse(quota.spec.get("hard"))).contains(&name));
-        concerned.for_each(|quota| add.add(quota.metadata.key()));
-    });
-    let of_any = Arc::clone(&give_back);
-    context.departures.listen(move |kind, object| of_any(kind, &object.namespace));
-    context.pods.on_change(move |change| {
-        let has_ended = |pod: &Option<Arc<Pod>>| pod.as_ref().is_some_and(|pod| pod.has_ended());
-        if has_ended(&change.new) && !has_ended(&change.old) {
-            give_back(&PODS, &change.key.namespace);
-        }
-    });
+    follow_what_is_given_back(context, &queue);
     let (context, memory) = (Arc::clone(context), Memory::default());
     Box::pin(async move {
         run::run(queue, "resource_quota", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
+}
+
+/// Queues the quotas that count something which is gone, or needs less than it did: admission only ever charges.
+fn follow_what_is_given_back(context: &Arc<Context>, queue: &run::Queue) {
+    let (all, queue) = (Arc::downgrade(context), Arc::clone(queue));
+    let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str, after: Duration| {
+        let Some(context) = all.upgrade() else { return };
+        let name = (kind.group.to_owned(), kind.plural.to_owned());
+        let quotas = context.quotas.in_namespace(namespace);
+        let concerned = quotas.iter().filter(|quota| counted(&List::parse(quota.spec.get("hard"))).contains(&name));
+        concerned.for_each(|quota| queue.add_after(quota.metadata.key(), after));
+    });
+    let [of_any, of_pods, of_services] = [(); 3].map(|()| Arc::clone(&give_back));
+    context.departures.listen(move |kind, object| of_any(kind, &object.namespace, Duration::ZERO));
+    context.pods.on_change(move |change| match (&change.old, &change.new) {
+        (old, Some(new)) if new.has_ended() && !old.as_ref().is_some_and(|old| old.has_ended()) => {
+            of_pods(&PODS, &change.key.namespace, Duration::ZERO);
+        }
+        // A pod that shrinks needs what it had until its node has followed.
+        (Some(old), Some(new)) if old.metadata.generation != new.metadata.generation => {
+            of_pods(&PODS, &change.key.namespace, CHARGED);
+        }
+        _ => {}
+    });
+    context.services.on_change(move |change| {
+        if change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| old.spec != new.spec) {
+            of_services(&SERVICES, &change.key.namespace, Duration::ZERO);
+        }
+    });
+    context.claims.on_change(move |change| {
+        if change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| old.spec != new.spec || old.status != new.status)
+        {
+            give_back(&PERSISTENT_VOLUME_CLAIMS, &change.key.namespace, Duration::ZERO);
+        }
+    });
 }
 
 async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Reconciled {
@@ -240,6 +260,27 @@ mod tests {
         let quotas = ("v1/resourcequotas", "n/q");
         testing::work_until_changed(&[garbage::start, start, tidy], objects, [], quotas, is_free).await;
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    }
+
+    /// Takes a Service off its balancer once it is counted.
+    fn withdraw(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+        let context = Arc::clone(context);
+        Box::pin(async move {
+            run::seen(|| context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1"))
+                .await;
+            let patch = kontiki_client::Patch::Merge(json!({"spec": {"type": "ClusterIP"}}));
+            assert!(context.client().patch::<Value>(SERVICES, "n", "a", None, patch).await.is_ok());
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_balancer_that_is_given_up_is_given_back_at_once() {
+        let (began, mut quota, mut service) = (Instant::now(), quota(), object("Service"));
+        quota["spec"]["hard"] = json!({"services.loadbalancers": "1"});
+        service["spec"] = json!({"type": "LoadBalancer"});
+        let is_free = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";
+        testing::work_until_changed(&[start, withdraw], [quota, service], [], ("v1/resourcequotas", "n/q"), is_free).await;
+        assert!(began.elapsed() < CHARGED, "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

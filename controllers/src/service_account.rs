@@ -57,11 +57,21 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !active {
         return Ok(None);
     }
-    let client = context.client();
-    if context.service_accounts.get(name, ACCOUNT).is_none() {
-        let account = json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
-        exists(client.create::<Value>(SERVICE_ACCOUNTS, name, &account).await)?;
+    // A quota may refuse one of them, and pods need the other all the same.
+    let account = make_account(&context, name).await;
+    publish_authority(&context, name).await.and(account).map(|()| None)
+}
+
+async fn make_account(context: &Context, namespace: &str) -> Result<(), Error> {
+    if context.service_accounts.get(namespace, ACCOUNT).is_some() {
+        return Ok(());
     }
+    let account = json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
+    exists(context.client().create::<Value>(SERVICE_ACCOUNTS, namespace, &account).await)
+}
+
+async fn publish_authority(context: &Context, name: &str) -> Result<(), Error> {
+    let client = context.client();
     let certificate = &context.options.root_ca;
     match context.config_maps.get(name, ROOT_CA) {
         Some(found) if found.data.certificate == *certificate => {}
@@ -80,7 +90,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             exists(client.create::<Value>(CONFIG_MAPS, name, &map).await)?;
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Somebody else may have been faster.
@@ -88,5 +98,19 @@ fn exists(created: Result<Value, Error>) -> Result<(), Error> {
     match created {
         Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => Err(error),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_namespace_that_may_have_no_account_gets_the_authority_all_the_same() {
+        let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "n"}});
+        let documents = [("/api/v1/namespaces/n/serviceaccounts", json!({"kind": "Status", "code": 403, "reason": "Forbidden"}))];
+        let is_there = |map: &Value| !map.is_null();
+        testing::work_until_changed(&[start], [namespace], documents, ("v1/configmaps", "n/kube-root-ca.crt"), is_there).await;
     }
 }

@@ -39,7 +39,7 @@ pub async fn work_until_counted(
 }
 
 /// Lets controllers work on these objects until one of them, named by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`, is as wanted.
-/// `documents` are what the API answers at other paths; a Status refuses whatever is asked there.
+/// `documents` are what the API answers at other paths; a Status refuses whatever is asked there, or the method that stands before it.
 pub async fn work_until_changed(
     controllers: &'static [run::Start],
     objects: impl IntoIterator<Item = Value>,
@@ -136,7 +136,8 @@ struct Stored {
 fn place(path: &str) -> (String, String) {
     let own_group = path.starts_with("/apis/");
     let path = path.trim_start_matches("/api/").trim_start_matches("/apis/");
-    let Some((group, rest)) = path.split_once("/namespaces/") else {
+    let is_content = |(_, rest): &(&str, &str)| rest.split('/').nth(1).is_some_and(|part| !matches!(part, "status" | "finalize"));
+    let Some((group, rest)) = path.split_once("/namespaces/").filter(is_content) else {
         let parts: Vec<&str> = path.split('/').collect();
         let (collection, name) = parts.split_at(parts.len().min(if own_group { 3 } else { 2 }));
         return (collection.join("/"), name.first().map(|name| format!("/{name}")).unwrap_or_default());
@@ -172,7 +173,7 @@ impl Objects {
     fn answer(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
         let path = request.uri().path();
         *self.asked.entry(path.to_owned()).or_default() += 1;
-        let document = self.documents.get(path);
+        let document = self.documents.get(format!("{} {path}", request.method()).as_str()).or_else(|| self.documents.get(path));
         if let Some(refusal) = document.filter(|document| document["kind"] == "Status") {
             return Err(serde_json::from_value(refusal.clone()).expect("a Status"));
         }

@@ -130,10 +130,11 @@ impl Change<'_> {
                 errors
             }
             Part::Finalize => {
-                let finalizers = new.at("/spec/finalizers").cloned().unwrap_or_else(|| json!([]));
-                new.clone_from(old);
-                new["spec"]["finalizers"] = finalizers;
-                strategy.validate_part_update(self.part.name(), new, old)
+                // Metadata counts as well: people take its finalizers off this way too.
+                new["status"] = old["status"].clone();
+                let mut errors = object::validate_object_meta_update(new, old, strategy);
+                errors.extend(strategy.validate_part_update(self.part.name(), new, old));
+                errors
             }
             Part::Named(name) => {
                 let sent = meta::text(new, "uid").to_owned();

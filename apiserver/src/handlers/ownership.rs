@@ -87,22 +87,19 @@ pub fn ignored(resource: &Resource, part: Part) -> FieldSet {
     match part {
         // Who asks for a certificate never changes what for.
         Part::Main if resource.key.kind == "CertificateSigningRequest" => FieldSet::of(&[&["spec"], &["status"]]),
-        Part::Main if resource.subresource("status").is_some() => FieldSet::of(&[&["status"]]),
+        Part::Main | Part::Finalize if resource.subresource("status").is_some() => FieldSet::of(&[&["status"]]),
         Part::Named("approval") => FieldSet::of(&[&["spec"], &["status", "certificate"]]),
-        Part::Main | Part::Named(_) => FieldSet::default(),
-        Part::Status | Part::Finalize => {
+        Part::Main | Part::Finalize | Part::Named(_) => FieldSet::default(),
+        Part::Status => {
             if let Some(served) = resource.strategy.custom() {
                 return served.fields_beside_status();
             }
             let fields = resource.type_().map(|type_| type_.fields.as_slice()).unwrap_or_default();
-            let (own, metadata) = match part {
-                Part::Status => ("status", metadata_beside_status(resource.key.kind)),
-                _ => ("spec", &["."][..]),
-            };
-            let others = fields.iter().map(|field| field.name).filter(|name| *name != own && *name != "metadata");
+            let metadata = metadata_beside_status(resource.key.kind);
+            let others = fields.iter().map(|field| field.name).filter(|name| !matches!(*name, "status" | "metadata"));
             let mut paths: Vec<Vec<&str>> = others.map(|name| vec![name]).collect();
             paths.extend(metadata.iter().map(|field| if *field == "." { vec!["metadata"] } else { vec!["metadata", field] }));
-            if part == Part::Status && resource.key.kind == "CertificateSigningRequest" {
+            if resource.key.kind == "CertificateSigningRequest" {
                 paths.push(vec!["status", "conditions"]);
             }
             FieldSet::of(&paths.iter().map(Vec::as_slice).collect::<Vec<_>>())

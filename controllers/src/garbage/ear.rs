@@ -47,7 +47,7 @@ impl Sink for Ear {
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
         let meta: Meta = metadata::of(object)?;
         if let Some(collector) = self.collector.upgrade() {
-            collector.hear(&self.key, |graph| graph.remove(&meta.uid));
+            collector.hear(&self.key, |graph| graph.bury(&self.key, &meta.uid));
             collector.context.departures.tell(&self.key, &meta);
         }
         Ok(meta.resource_version)

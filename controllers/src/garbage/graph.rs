@@ -102,16 +102,20 @@ pub struct Graph {
     plain: HashMap<u128, Plain>,
     hasher: RandomState,
     dependents: HashMap<String, BTreeSet<String>>,
+    /// Kinds of owners that were seen to go, for as long as somebody names them.
+    buried: HashMap<String, Arc<ResourceKey>>,
 }
 
 impl Graph {
     /// Takes an object in, new or changed. Returns the UIDs that are to be looked at.
     pub fn put(&mut self, key: &Arc<ResourceKey>, meta: &Meta) -> Vec<String> {
         let mut touched = Vec::new();
+        self.buried.remove(&meta.uid);
         if let Some(old) = self.nodes.remove(&meta.uid) {
             // Those that it does not depend on any more, or does not block, may go now.
             touched.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
-            self.unlink(&meta.uid, &touched);
+            let is_left = |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
+            self.unlink(&meta.uid, touched.iter().filter(is_left));
         }
         let number = number(&meta.uid);
         if let Some(number) = number
@@ -135,12 +139,13 @@ impl Graph {
         self.hasher.hash_one((namespace, name))
     }
 
-    fn unlink(&mut self, uid: &str, owners: &[String]) {
+    fn unlink<'a>(&mut self, uid: &str, owners: impl Iterator<Item = &'a String>) {
         for owner in owners {
             if let Some(dependents) = self.dependents.get_mut(owner) {
                 dependents.remove(uid);
                 if dependents.is_empty() {
                     self.dependents.remove(owner);
+                    self.buried.remove(owner);
                 }
             }
         }
@@ -151,11 +156,20 @@ impl Graph {
         let mut touched = Vec::new();
         if let Some(node) = self.nodes.remove(uid) {
             touched.extend(node.meta.owner_references.iter().map(|owner| owner.uid.clone()));
-            self.unlink(uid, &touched);
+            self.unlink(uid, touched.iter());
         } else if number(uid).and_then(|number| self.plain.remove(&number)).is_none() {
             return touched;
         }
         touched.extend(self.dependents.get(uid).into_iter().flatten().cloned());
+        touched
+    }
+
+    /// Takes an object out that was seen to go. That is remembered: its kind may go too, and then nobody can be asked about it.
+    pub fn bury(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
+        let touched = self.remove(uid);
+        if self.dependents.contains_key(uid) {
+            self.buried.insert(uid.to_owned(), Arc::clone(key));
+        }
         touched
     }
 
@@ -195,8 +209,15 @@ impl Graph {
                 }
             }
             None if self.is_plain(reference, dependent) => Owner::Solid,
+            None if self.is_buried(reference, dependent) => Owner::Gone,
             _ => Owner::Unknown,
         }
+    }
+
+    /// Whether a reference of a dependent means an object that was seen to go. One of a namespace owns nothing cluster-wide.
+    fn is_buried(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
+        let Some(key) = self.buried.get(&reference.uid) else { return false };
+        is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
     }
 
     /// Whether a reference of a dependent means an object without owners and finalizers.
@@ -358,5 +379,26 @@ mod tests {
         assert_eq!(state(&graph, &dependent), Owner::Solid);
         assert_eq!(graph.keep_only(&key, &HashSet::from(["x".to_owned()])), ["x"], "its dependent is looked at");
         assert_eq!(state(&graph, &dependent), Owner::Unknown);
+    }
+
+    #[test]
+    fn an_owner_that_was_seen_to_go_stays_gone_when_its_kind_goes_too() {
+        let (key, mut graph) = (Arc::new(NODES), Graph::default());
+        let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
+        let reference = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
+        let dependent =
+            meta(json!({"name": "x", "namespace": "n", "uid": "x", "ownerReferences": [reference("a"), reference("b")]}));
+        for name in ["a", "b"] {
+            graph.put(&key, &meta(json!({"name": name, "uid": name})));
+        }
+        graph.put(&Arc::new(CONFIG_MAPS), &dependent);
+        assert_eq!(graph.bury(&key, "a"), ["x"]);
+        graph.keep_only(&key, &HashSet::new());
+        // A change of the dependent meanwhile makes no difference.
+        graph.put(&Arc::new(CONFIG_MAPS), &dependent);
+        let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
+        assert_eq!(states, [Owner::Gone, Owner::Unknown]);
+        graph.remove("x");
+        assert!(graph.buried.is_empty(), "nobody names it any more");
     }
 }

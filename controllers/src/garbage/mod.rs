@@ -63,6 +63,8 @@ struct Collector {
     queue: Queue,
     /// Definitions or API services have changed.
     news: Notify,
+    /// The kinds that others add are followed.
+    discovered: Notify,
 }
 
 fn is_collected(served: &Served) -> bool {
@@ -81,6 +83,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         followers: Mutex::default(),
         queue: run::queue("garbage_collector"),
         news: Notify::new(),
+        discovered: Notify::new(),
     });
     let own: Vec<_> = context.followed().into_iter().filter(|kind| kind.is_whole()).collect();
     let known: Vec<_> = own.iter().map(|kind| kind.key()).collect();
@@ -88,7 +91,6 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     Box::pin(async move {
         let built_in: Vec<_> = discovery::built_in().into_iter().filter(is_collected).collect();
         collector.follow(&built_in, &known, &cancel);
-        collector.synced().await;
         let reconcile = {
             let collector = Arc::clone(&collector);
             move |key: ObjectKey| {
@@ -96,8 +98,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
                 async move { collector.reconcile(&key.name).await }
             }
         };
+        let work = async {
+            collector.synced().await;
+            run::run(Arc::clone(&collector.queue), "garbage_collector", cancel.clone(), reconcile).await;
+        };
         tokio::select! {
-            () = run::run(Arc::clone(&collector.queue), "garbage_collector", cancel.clone(), reconcile) => {}
+            () = work => {}
             () = collector.discover(&cancel) => {}
             () = collector.sweep() => {}
             () = cancel.cancelled() => {}
@@ -154,7 +160,11 @@ impl Collector {
         any
     }
 
+    /// Waits for all kinds, custom ones too: an owner that is let go before its dependents are known takes its orphans along.
     async fn synced(&self) {
+        if tokio::time::timeout(LISTED, self.discovered.notified()).await.is_err() {
+            tracing::warn!("collecting garbage although custom kinds could not be found out");
+        }
         let lists: Vec<_> = self.followers.lock().values().map(|follower| follower.synced.clone()).collect();
         // One that is gone is waited for no longer.
         let all =
@@ -182,6 +192,7 @@ impl Collector {
                         // Whose owner is of such a kind was left alone as long as nobody could say where it is.
                         self.look_again();
                     }
+                    self.discovered.notify_one();
                 }
                 Err(error) => tracing::debug!(%error, "kinds cannot be found out"),
             }
@@ -253,13 +264,13 @@ impl Collector {
     /// What is known of an owner; what the graph does not know, the API says.
     async fn state_of(&self, owner: &OwnerReference, dependent: &Node) -> Result<Owner, Error> {
         let known = self.graph.lock().owner(owner, &dependent.meta);
-        if known != Owner::Unknown {
+        if matches!(known, Owner::Solid | Owner::Waiting) {
             return Ok(known);
         }
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let kind = self.kinds.lock().get(&(group.to_owned(), owner.kind.clone())).copied();
-        // A kind that is not served here may come back: its dependents are left alone.
-        let Some(kind) = kind else { return Ok(Owner::Unknown) };
+        // A kind that is not served here may come back: its dependents are left alone, unless their owner was seen to go.
+        let Some(kind) = kind else { return Ok(known) };
         if kind.namespaced && dependent.meta.namespace.is_empty() {
             let words = format!(
                 "ownerRef [{}/{}, namespace: , name: {}, uid: {}] does not exist in namespace \"\"",
@@ -342,5 +353,23 @@ mod tests {
         let is_told = |object: &Value| object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1);
         let documents = [("/api/v1/secrets", failure)];
         testing::work_until_changed(&[start], [owned, there], documents, ("v1/configmaps", "n/owned"), is_told).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_leaves_orphans_waits_for_the_list_of_a_custom_kind() {
+        let metadata =
+            json!({"name": "owner", "namespace": "n", "finalizers": [ORPHAN], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+        let widgets = json!({"name": "widgets", "kind": "Widget", "namespaced": true, "verbs": ["delete", "list", "watch"]});
+        let documents = [
+            ("/apis", json!({"groups": [{"name": "example.com", "preferredVersion": {"version": "v1"}}]})),
+            ("/apis/example.com/v1", json!({"resources": [widgets]})),
+            ("/apis/example.com/v1/widgets", json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "no"})),
+        ];
+        let path = "/api/v1/namespaces/n/configmaps/owner";
+        for (time, is_let_go) in [(LISTED / 2, false), (LISTED * 2, true)] {
+            let asked = testing::asked_within(&[start], [owner.clone()], documents.clone(), time, path).await;
+            assert_eq!(asked > 0, is_let_go, "within {time:?}");
+        }
     }
 }

@@ -6,7 +6,11 @@
 
 mod repair;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
@@ -85,7 +89,7 @@ pub struct Parent {
 
 objects!(ServiceCidr, IpAddress);
 
-/// Whether a network contains an address.
+/// Whether a Service may have an address of a network: any but the network's own and, in version 4, that of all.
 fn contains(network: &str, address: IpAddr) -> bool {
     let Some((base, length)) = network.split_once('/') else { return false };
     let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else { return false };
@@ -94,7 +98,9 @@ fn contains(network: &str, address: IpAddr) -> bool {
         IpAddr::V6(address) => u128::from(address),
     };
     let mask = if length == 0 { 0 } else { u128::MAX.checked_shl(128 - length.min(128)).unwrap_or(u128::MAX) };
-    base.is_ipv4() == address.is_ipv4() && bits(base) & mask == bits(address) & mask
+    let own = bits(address) & !mask;
+    let is_reserved = own == 0 || (address.is_ipv4() && own == bits(Ipv4Addr::BROADCAST.into()) & !mask);
+    !is_reserved && base.is_ipv4() == address.is_ipv4() && bits(base) & mask == bits(address) & mask
 }
 
 /// Whether a network may go: no Service has an address of it, but for those that another network has too.
@@ -216,6 +222,17 @@ mod tests {
     fn a_network_outlives_the_news_of_its_end() {
         for (passed, wanted) in [(-3, Some(10)), (0, Some(10)), (4, Some(6)), (10, None), (60, None)] {
             assert_eq!(left(SignedDuration::from_secs(passed)), wanted.map(Duration::from_secs), "{passed}");
+        }
+    }
+
+    #[test]
+    fn a_smaller_network_does_not_take_over_the_addresses_at_its_ends() {
+        let going = cidr("a", &["10.96.0.0/16", "fd00::/64"], true);
+        let all = [Arc::clone(&going), cidr("b", &["10.96.1.0/24", "fd00::1:0/112"], false)];
+        for (used, wanted) in
+            [("10.96.1.0", false), ("10.96.1.255", false), ("10.96.1.254", true), ("fd00::1:0", false), ("fd00::1:ffff", true)]
+        {
+            assert_eq!(is_free(&going, &all, &[address(used, "s")]), wanted, "{used}");
         }
     }
 }

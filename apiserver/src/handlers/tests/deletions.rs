@@ -75,3 +75,38 @@ async fn no_update_begins_a_deletion() {
         "ConfigMap \"a\" is invalid: metadata.deletionTimestamp: Invalid value: \"2020-01-01T00:00:00Z\": field is immutable";
     assert_eq!(refused.json()["message"], words);
 }
+
+#[tokio::test]
+async fn finalizing_a_namespace_takes_both_kinds_of_finalizers_off_and_leaves_its_status() {
+    let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
+    let namespace = json!({"metadata": {"name": "n", "finalizers": ["example.com/wait"]}});
+    assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
+    assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
+    let finalize = async |finalizers: Value| {
+        let body = json!({"metadata": {"name": "n"}, "spec": {"finalizers": finalizers}, "status": {"phase": "Active"}});
+        let headers = [("content-type", "application/json")];
+        testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &headers, body.to_string()).await.json()
+    };
+    let held = finalize(json!(["kubernetes"])).await;
+    assert_eq!((&held["metadata"]["finalizers"], &held["status"]["phase"]), (&Value::Null, &json!("Terminating")), "{held}");
+    finalize(json!([])).await;
+    assert_eq!(get(&handle, path).await.code, StatusCode::NOT_FOUND);
+}
+
+#[tokio::test]
+async fn an_eviction_that_is_not_meant_leaves_the_pod_as_it_is() {
+    let handle = testing::server().await;
+    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let pod = post(&handle, "/api/v1/namespaces/default/pods", &pod).await.json();
+    let path = "/api/v1/namespaces/default/pods/a";
+    for (namespace, dry_run, code) in [
+        ("default", json!(["All", "All"]), StatusCode::CREATED),
+        ("default", json!(["true"]), StatusCode::UNPROCESSABLE_ENTITY),
+        ("other", json!([]), StatusCode::BAD_REQUEST),
+    ] {
+        let eviction = json!({"metadata": {"name": "a", "namespace": namespace}, "deleteOptions": {"dryRun": dry_run}});
+        assert_eq!(post(&handle, &format!("{path}/eviction"), &eviction).await.code, code, "{eviction}");
+        assert_eq!(version(&get(&handle, path).await.json()), version(&pod), "{eviction}");
+    }
+}
