@@ -1,6 +1,6 @@
 //! One line of the audit log: an `audit.k8s.io/v1` Event.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use http::{HeaderMap, StatusCode, header};
 use jiff::Timestamp;
@@ -14,6 +14,10 @@ use crate::{auth::UserInfo, request::RequestInfo};
 pub const BODY_BYTES_MAX: usize = 256 * 1024;
 /// Annotation of an event from which a body was left out, as kube-apiserver has it.
 pub const TRUNCATED: &str = "audit.k8s.io/truncated";
+/// Bytes of a client's name that are recorded: anybody may send a long one, and old events would make room for it.
+const AGENT_BYTES_MAX: usize = 1024;
+/// Addresses that are recorded of those which a request says it has come by.
+const FORWARDERS_MAX: usize = 32;
 
 /// What is known of a request from its beginning.
 #[derive(Clone, Debug)]
@@ -26,7 +30,7 @@ pub struct Record {
     info: RequestInfo,
     uri: String,
     agent: String,
-    peer: String,
+    sources: Vec<String>,
 }
 
 /// What is learned of a request on its way.
@@ -58,24 +62,21 @@ impl Record {
         user: &UserInfo,
         info: &RequestInfo,
         headers: &HeaderMap,
-        peer: Option<std::net::IpAddr>,
+        peer: Option<IpAddr>,
         received: Timestamp,
     ) -> Self {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
+        let sent = headers.get("audit-id").and_then(|value| value.to_str().ok()).filter(|id| !id.is_empty());
         // Requests within the process have none.
-        let id = Some(text("audit-id")).filter(|id| !id.is_empty()).unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-        let query: Vec<String> = info.repeated.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let uri = if query.is_empty() { info.path.clone() } else { format!("{}?{}", info.path, query.join("&")) };
-        let agent = text(header::USER_AGENT.as_str());
-        let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
-        Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, peer }
+        let id = sent.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+        // As it was sent: once decoded, a value could pass for further parameters.
+        let uri = if info.raw_query.is_empty() { info.path.clone() } else { format!("{}?{}", info.path, info.raw_query) };
+        let (agent, sources) = (agent(headers), sources(headers, peer));
+        Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, sources }
     }
 
     fn cleaned(&self, mut body: Value) -> Value {
-        if self.decision.omit_managed_fields
-            && let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut)
-        {
-            metadata.remove("managedFields");
+        if self.decision.omit_managed_fields {
+            omit_managed_fields(&mut body);
         }
         body
     }
@@ -96,8 +97,8 @@ impl Record {
             "requestReceivedTimestamp": micro(self.received),
             "stageTimestamp": micro(now),
         });
-        if !self.peer.is_empty() {
-            event["sourceIPs"] = json!([self.peer]);
+        if !self.sources.is_empty() {
+            event["sourceIPs"] = json!(self.sources);
         }
         if !self.agent.is_empty() {
             event["userAgent"] = json!(self.agent);
@@ -155,4 +156,37 @@ impl Record {
         }
         Value::Object(reference)
     }
+}
+
+/// What a client calls itself.
+fn agent(headers: &HeaderMap) -> String {
+    let Some(sent) = headers.get(header::USER_AGENT) else { return String::new() };
+    let kept = String::from_utf8_lossy(&sent.as_bytes()[..sent.len().min(AGENT_BYTES_MAX)]);
+    if sent.len() > AGENT_BYTES_MAX { format!("{kept}...TRUNCATED") } else { kept.into_owned() }
+}
+
+/// The addresses that a request has come by. Only the last, the other end of its connection, is more than what it says.
+fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let address = |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
+    let mut all: Vec<IpAddr> = text("x-forwarded-for").split(',').filter_map(address).take(FORWARDERS_MAX).collect();
+    let real = address(text("x-real-ip")).filter(|real| !all.contains(real));
+    all.extend(real);
+    let peer = peer.map(|peer| peer.to_canonical()).filter(|peer| all.last() != Some(peer));
+    all.extend(peer);
+    all.iter().map(ToString::to_string).collect()
+}
+
+/// Takes them out of an object, and out of those in a list or a table.
+fn omit_managed_fields(body: &mut Value) {
+    if let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+    let (parts, object) = match body["kind"].as_str() {
+        Some("Table") => ("rows", "/object"),
+        Some(kind) if kind.ends_with("List") => ("items", ""),
+        _ => return,
+    };
+    let parts = body.get_mut(parts).and_then(Value::as_array_mut).into_iter().flatten();
+    parts.filter_map(|part| part.pointer_mut(object)).for_each(omit_managed_fields);
 }

@@ -84,7 +84,8 @@ pub struct Output {
 }
 
 async fn open(path: &Path) -> Result<(BufWriter<File>, u64)> {
-    let file = File::options().create(true).append(true).open(path).await?;
+    // Events may hold Secrets and tokens.
+    let file = File::options().create(true).append(true).mode(0o600).open(path).await?;
     let bytes = file.metadata().await?.len();
     Ok((BufWriter::new(file), bytes))
 }
@@ -207,5 +208,18 @@ mod tests {
         let names = [place.old_name(at(0)), place.old_name(at(50)), "audit".to_owned()];
         assert_eq!(place.superseded(&names, at(70)), [&names[0]]);
         assert!(Place { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty());
+    }
+
+    #[tokio::test]
+    async fn nobody_else_may_read_the_log() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let mut output = Output::open(Place { bytes_max: 8, ..Place::new(folder.path().join("audit.log")) }).await.unwrap();
+        for second in 0..2 {
+            output.write("line0\n", at(second)).await.unwrap();
+        }
+        let files = std::fs::read_dir(folder.path()).unwrap();
+        let modes: Vec<u32> = files.map(|file| file.unwrap().metadata().unwrap().permissions().mode() & 0o777).collect();
+        assert_eq!(modes, [0o600, 0o600]);
     }
 }

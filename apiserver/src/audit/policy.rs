@@ -1,6 +1,8 @@
 //! What is recorded of which request: an `audit.k8s.io/v1` Policy, its first rule that covers a request deciding.
 
+use kontiki_api::field::FieldError;
 use serde::Deserialize;
+use serde_json::json;
 
 use crate::{auth::UserInfo, request::RequestInfo};
 
@@ -70,7 +72,7 @@ pub struct Policy {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
-    level: Level,
+    level: Option<Level>,
     users: Vec<String>,
     user_groups: Vec<String>,
     verbs: Vec<String>,
@@ -104,6 +106,9 @@ pub enum PolicyError {
         /// In which version.
         version: String,
     },
+    /// It would not record what it seems to.
+    #[error("audit policy: {0}")]
+    Invalid(String),
 }
 
 /// What is recorded of one request.
@@ -128,10 +133,15 @@ impl Policy {
     /// Reads YAML or JSON.
     pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
         let policy: Self = serde_norway::from_slice(text)?;
-        if (policy.api_version.as_str(), policy.kind.as_str()) == ("audit.k8s.io/v1", "Policy") {
-            return Ok(policy);
+        if (policy.api_version.as_str(), policy.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
+            return Err(PolicyError::Kind { kind: policy.kind, version: policy.api_version });
         }
-        Err(PolicyError::Kind { kind: policy.kind, version: policy.api_version })
+        if policy.rules.is_empty() {
+            return Err(PolicyError::Invalid("loaded illegal policy with 0 rules".to_owned()));
+        }
+        let mistakes = policy.rules.iter().enumerate().flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
+        let mistakes: Vec<String> = mistakes.map(|mistake| mistake.to_string()).collect();
+        if mistakes.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(mistakes.join(", "))) }
     }
 
     /// What is recorded of a request.
@@ -139,7 +149,7 @@ impl Policy {
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         let Some(rule) = self.rules.iter().find(|rule| rule.covers(user, info)) else { return Decision::default() };
         Decision {
-            level: rule.level,
+            level: rule.level.unwrap_or_default(),
             omitted: [self.omit_stages.as_slice(), &rule.omit_stages].concat(),
             omit_managed_fields: rule.omit_managed_fields.unwrap_or(self.omit_managed_fields),
         }
@@ -151,6 +161,29 @@ fn any_or_has(list: &[String], item: &str) -> bool {
 }
 
 impl Rule {
+    fn check(&self, path: &str) -> Vec<FieldError> {
+        let mut errors = Vec::new();
+        if self.level.is_none() {
+            errors.push(FieldError::required(format!("{path}.level"), ""));
+        }
+        for (index, url) in self.paths.iter().enumerate() {
+            let refuse = |detail: &str| FieldError::invalid(format!("{path}.nonResourceURLs[{index}]"), &json!(url), detail);
+            if url != "*" && !url.starts_with('/') {
+                errors.push(refuse("non-resource URL rules must begin with a '/' character"));
+            }
+            if url.strip_suffix('*').unwrap_or(url).contains('*') {
+                errors.push(refuse("non-resource URL wildcards '*' must be the final character of the rule"));
+            }
+        }
+        errors.extend(self.resources.iter().flat_map(|group| group.check(path)));
+        let is_of_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
+        if is_of_resources && !self.paths.is_empty() {
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            errors.push(FieldError::invalid(format!("{path}.nonResourceURLs"), &json!(self.paths), detail));
+        }
+        errors
+    }
+
     fn covers(&self, user: &UserInfo, info: &RequestInfo) -> bool {
         let groups = self.user_groups.is_empty() || user.groups.iter().any(|group| self.user_groups.contains(group));
         if !any_or_has(&self.users, &user.name) || !groups || !any_or_has(&self.verbs, &info.verb) {
@@ -172,6 +205,19 @@ impl Rule {
 }
 
 impl GroupResources {
+    fn check(&self, rule: &str) -> Vec<FieldError> {
+        let mut errors = Vec::new();
+        let problems = kontiki_api::names::dns_subdomain(&self.group);
+        if !matches!(self.group.as_str(), "" | "*") && !problems.is_empty() {
+            errors.push(FieldError::invalid(format!("{rule}.resources.group"), &json!(self.group), problems.join(",")));
+        }
+        if self.resources.is_empty() && !self.resource_names.is_empty() {
+            let detail = "using resourceNames requires at least one resource";
+            errors.push(FieldError::invalid(format!("{rule}.resources.resourceNames"), &json!(self.resource_names), detail));
+        }
+        errors
+    }
+
     fn covers(&self, info: &RequestInfo) -> bool {
         let matches = |own: &String| match own.split_once('/') {
             None => own == "*" || *own == info.qualified_resource(),
@@ -180,7 +226,8 @@ impl GroupResources {
             Some(_) => *own == info.qualified_resource(),
         };
         let names = self.resource_names.is_empty() || self.resource_names.contains(&info.name);
-        self.group == info.group && names && (self.resources.is_empty() || self.resources.iter().any(matches))
+        let group = self.group == "*" || self.group == info.group;
+        group && names && (self.resources.is_empty() || self.resources.iter().any(matches))
     }
 }
 
@@ -251,5 +298,32 @@ rules:
         assert_eq!(recorded, [false, false, true]);
         assert!(Policy::parse(b"apiVersion: v1\nkind: Policy").is_err());
         assert!(Policy::parse(b"apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{levle: None}]").is_err());
+    }
+
+    fn of_rules(rules: &str) -> Result<Policy, PolicyError> {
+        Policy::parse(format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rules}]}}").as_bytes())
+    }
+
+    #[test]
+    fn a_star_stands_for_every_group() {
+        let policy = of_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}").unwrap();
+        let info = RequestInfo::parse(&Method::PUT, &"/apis/apps/v1/namespaces/a/deployments/b/scale".parse().unwrap());
+        assert_eq!(policy.decide(&UserInfo::apiserver(), &info).level, Level::Request);
+    }
+
+    #[test]
+    fn a_policy_that_would_not_record_what_it_seems_to_is_refused() {
+        for (rules, words) in [
+            ("", "loaded illegal policy with 0 rules"),
+            ("{level: None, users: [a]}, {verbs: [delete]}", "rules[1].level: Required value"),
+            ("{level: Metadata, nonResourceURLs: [metrics]}", "must begin with a '/'"),
+            ("{level: Metadata, nonResourceURLs: ['/*/a']}", "must be the final character"),
+            ("{level: Metadata, nonResourceURLs: ['/a'], namespaces: [a]}", "cannot apply to both"),
+            ("{level: Metadata, resources: [{group: apps/v1}]}", "rules[0].resources.group: Invalid value"),
+            ("{level: Metadata, resources: [{resourceNames: [a]}]}", "requires at least one resource"),
+        ] {
+            let refusal = of_rules(rules).unwrap_err().to_string();
+            assert!(refusal.contains(words), "{rules}: {refusal}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! A request on its way through the audit log.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::{Entry, Level, Record, event::BODY_BYTES_MAX};
 use crate::{
     auth::UserInfo,
+    authorization::Attributes,
     handlers::body,
     request::RequestInfo,
     response::{self, Body},
@@ -46,26 +47,35 @@ impl ApiServer {
     /// Opens a request's entry in the audit log, if it gets one.
     pub(crate) fn begin_entry(&self, call: &Call) -> Option<Arc<Entry>> {
         let log = self.options.audit.as_ref()?;
-        let decision = log.policy().decide(&call.user, &call.info);
+        let info = named(&call.info);
+        let decision = log.policy().decide(&call.user, &info);
         if decision.level == Level::None {
             return None;
         }
-        let record = Record::new(decision, &call.user, &call.info, &call.headers, call.peer, Timestamp::now());
+        let record = Record::new(decision, &call.user, &info, &call.headers, call.peer, Timestamp::now());
         Some(Entry::open(record, log.clone()))
     }
 
     /// Records a request whose user is nobody that is known here.
     pub(crate) fn record_stranger(&self, info: &RequestInfo, headers: &HeaderMap, peer: Option<std::net::IpAddr>) {
         let Some(log) = &self.options.audit else { return };
-        let nobody = UserInfo::default();
-        let decision = log.policy().decide(&nobody, info);
+        let (nobody, info) = (UserInfo::default(), named(info));
+        let decision = log.policy().decide(&nobody, &info);
         if decision.level == Level::None {
             return;
         }
-        let entry = Entry::open(Record::new(decision, &nobody, info, headers, peer, Timestamp::now()), log.clone());
+        let entry = Entry::open(Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()), log.clone());
         entry.told(&Status { message: attempted(headers).to_owned(), ..Status::default() });
         entry.answered(StatusCode::UNAUTHORIZED, None);
     }
+}
+
+/// A request with the name by which it is allowed: who selects one object by its name reads that object.
+fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
+    if info.parameter("fieldSelector").is_empty() {
+        return Cow::Borrowed(info);
+    }
+    Cow::Owned(RequestInfo { name: Attributes::of_request(info).name, ..info.clone() })
 }
 
 /// Says to a request's entry what was sent, where it wants to know.

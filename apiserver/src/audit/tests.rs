@@ -17,9 +17,13 @@ struct Recorded {
 }
 
 async fn recorded() -> Recorded {
+    recorded_by(POLICY).await
+}
+
+async fn recorded_by(policy: &str) -> Recorded {
     let folder = tempfile::tempdir().unwrap();
     let place = Place::new(folder.path().join("audit.log"));
-    let log = Log::new(Policy::parse(POLICY.as_bytes()).unwrap()).to_file(place).await.unwrap();
+    let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(place).await.unwrap();
     let handle = testing::server_of(crate::service::Options { audit: Some(log), ..testing::options() }).await;
     Recorded { handle, folder }
 }
@@ -182,4 +186,52 @@ async fn a_webhook_is_told_by_its_place_among_all_also_those_of_other_kinds() {
     log.ask(&master(), Method::POST, "/api/v1/namespaces/default/configmaps", &json!({"metadata": {"name": "m"}})).await;
     let noted = &log.events(1).await[0]["annotations"];
     assert_eq!(noted["failed-open.mutation.webhook.admission.k8s.io/round_0_index_2"], "configmaps.example.com", "{noted}");
+}
+
+#[tokio::test]
+async fn who_reads_an_object_by_a_selector_of_its_name_is_recorded_as_reading_it() {
+    let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], rules: [\
+        {level: Metadata, resources: [{resources: [secrets], resourceNames: [a]}]}]}";
+    let log = recorded_by(policy).await;
+    for name in ["b", "a"] {
+        let path = format!("/api/v1/namespaces/default/secrets?fieldSelector=metadata.name%3D{name}");
+        log.ask(&master(), Method::GET, &path, &json!(null)).await;
+    }
+    let events = log.events(1).await;
+    assert_eq!((&events[0]["verb"], &events[0]["objectRef"]["name"]), (&json!("list"), &json!("a")));
+}
+
+#[tokio::test]
+async fn a_request_is_told_as_it_was_sent_with_its_way_and_a_name_of_bounded_length() {
+    let log = recorded().await;
+    let uri = "/api/v1/namespaces/default/pods/p/exec?command=a%26container%3Db&command=%2Fc";
+    let request = Request::get(uri)
+        .header("user-agent", "x".repeat(100_000))
+        .header("x-forwarded-for", "10.0.0.7, nobody, 10.0.0.8")
+        .header("x-real-ip", "10.0.0.7")
+        .extension("10.0.0.9:1234".parse::<std::net::SocketAddr>().unwrap());
+    log.handle.call(master(), request.body(bytes::Bytes::new()).unwrap()).await;
+    let events = log.events(2).await;
+    assert_eq!(events[1]["requestURI"], uri);
+    assert_eq!(events[1]["userAgent"], format!("{}...TRUNCATED", "x".repeat(1024)));
+    assert_eq!(events[1]["sourceIPs"], json!(["10.0.0.7", "10.0.0.8", "10.0.0.9"]));
+}
+
+#[tokio::test]
+async fn managed_fields_are_left_out_of_lists_and_tables_too() {
+    let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], omitManagedFields: true, rules: [\
+        {level: RequestResponse, users: [jane]}]}";
+    let log = recorded_by(policy).await;
+    let path = "/api/v1/namespaces/default/configmaps";
+    let map = json!({"metadata": {"name": "a"}, "data": {"k": "v"}});
+    let (_, made) = log.ask(&UserInfo::apiserver(), Method::POST, &format!("{path}?fieldManager=m"), &map).await;
+    assert!(made["metadata"]["managedFields"].is_array(), "{made}");
+    for accept in ["application/json", "application/json;as=Table;v=v1;g=meta.k8s.io"] {
+        let request = Request::get(path).header("accept", accept).body(bytes::Bytes::new()).unwrap();
+        log.handle.call(master(), request).await;
+    }
+    let events = log.events(2).await;
+    for object in [&events[0]["responseObject"]["items"][0], &events[1]["responseObject"]["rows"][0]["object"]] {
+        assert_eq!((&object["metadata"]["name"], object["metadata"].get("managedFields")), (&json!("a"), None));
+    }
 }
