@@ -219,9 +219,6 @@ impl Authenticator {
             let refused = has_ended || peer.is_stranger || !self.anonymous.admits(path);
             return if refused { Err(Status::unauthorized()) } else { Ok(UserInfo::anonymous().into()) };
         };
-        if let Some(user) = self.bootstrap_tokens.then(|| bootstrap_token::user(self.objects(), token, now)).flatten() {
-            return Ok(user.into());
-        }
         if let Some(user) = self.user_of(token, now).await {
             return user.map(Authenticated::from).map_err(|reason| {
                 tracing::debug!(reason, "refused a user's token");
@@ -241,8 +238,11 @@ impl Authenticator {
         }
     }
 
-    /// The user of a token that stands in the file, or that an issuer elsewhere has signed; `None` for a token of another kind.
+    /// The user of a bootstrap token, one of the file, or one that an issuer elsewhere has signed; `None` for another kind.
     pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
+        if let Some(user) = self.bootstrap_tokens.then(|| bootstrap_token::user(self.objects(), token, now)).flatten() {
+            return Some(Ok(user));
+        }
         if let Some(user) = self.token_file.user(token) {
             return Some(Ok(user.clone()));
         }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::user::{self, UserInfo};
 
+/// By how much the clock of the server that has issued a token may be ahead of this one's.
+const AHEAD_SECONDS: i64 = 60;
+
 /// Claims of a token, under the names that Kubernetes gives them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
@@ -71,7 +74,7 @@ impl Claims {
         if now >= self.exp {
             return Err("service account token has expired");
         }
-        if now < self.nbf {
+        if now + AHEAD_SECONDS < self.nbf {
             return Err("service account token is not valid yet");
         }
         if !self.aud.iter().any(|own| audiences.contains(own)) {
@@ -134,7 +137,7 @@ mod tests {
         let cases: [(i64, &str, &str, bool); 6] = [
             (100, "issuer", "api", true),
             (199, "issuer", "api", true),
-            (99, "issuer", "api", false),
+            (39, "issuer", "api", false),
             (200, "issuer", "api", false),
             (150, "other", "api", false),
             (150, "issuer", "vault", false),
@@ -159,5 +162,12 @@ mod tests {
             ("authentication.kubernetes.io/pod-uid", "v"),
         ];
         assert_eq!(extra, expected);
+    }
+
+    #[test]
+    fn a_new_token_is_good_at_a_server_whose_clock_is_behind() {
+        for second in [99, 40] {
+            assert_eq!(claims().check("issuer", &["api".into()], Timestamp::from_second(second).unwrap()), Ok(()), "{second}");
+        }
     }
 }

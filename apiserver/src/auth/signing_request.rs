@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 use x509_parser::{
+    asn1_rs::Tag,
     certificate::X509Certificate,
     certification_request::X509CertificationRequest,
     error::X509Error,
@@ -15,6 +16,7 @@ use x509_parser::{
     pem::Pem,
     prelude::FromDer,
     public_key::PublicKey,
+    x509::AttributeTypeAndValue,
 };
 
 /// Longest request that is read.
@@ -25,7 +27,7 @@ const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// The names of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SigningRequest {
-    /// CN: the user.
+    /// CN: the user. Of several it is the last, which is the one that Kubernetes' signers and servers take.
     pub common_name: String,
     /// O: the groups.
     pub organizations: Vec<String>,
@@ -80,15 +82,27 @@ pub fn check_certificates(encoded: &str) -> Result<(), String> {
     if found == 0 { Err("must contain at least one CERTIFICATE PEM block".to_owned()) } else { Ok(()) }
 }
 
+/// A part of a subject, in any encoding that others read: a name that is overlooked here would pass unjudged.
+fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.as_slice();
+    match attribute.attr_value().tag() {
+        Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
+            Some(String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned())
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
+    }
+}
+
 /// Reads a request.
 pub fn parse(encoded: &str) -> Result<SigningRequest, &'static str> {
     let der = der(encoded)?;
     let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
     let subject = &parsed.certification_request_info.subject;
-    let names = |values: Vec<Option<&str>>| -> Vec<String> { values.into_iter().flatten().map(str::to_owned).collect() };
     let mut request = SigningRequest {
-        common_name: subject.iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned(),
-        organizations: names(subject.iter_organization().map(|name| name.as_str().ok()).collect()),
+        common_name: subject.iter_common_name().filter_map(text).last().unwrap_or_default(),
+        organizations: subject.iter_organization().filter_map(text).collect(),
         ..SigningRequest::default()
     };
     for extension in parsed.requested_extensions().into_iter().flatten() {
@@ -107,7 +121,7 @@ pub fn parse(encoded: &str) -> Result<SigningRequest, &'static str> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
 
     use super::*;
 
@@ -162,6 +176,29 @@ mod tests {
             &BASE64_STANDARD.encode("-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n"),
         ] {
             assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn no_name_hides_behind_another_or_in_an_old_encoding() {
+        let read = |subject: Vec<(DnType, DnValue)>| {
+            let mut parameters = CertificateParams::new(Vec::new()).unwrap();
+            parameters.distinguished_name = DistinguishedName::new();
+            for (kind, value) in subject {
+                parameters.distinguished_name.push(kind, value);
+            }
+            let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+            parse(&BASE64_STANDARD.encode(pem)).unwrap()
+        };
+        let second = DnType::CustomDnType(vec![2, 5, 4, 3]);
+        let twice = read(vec![(DnType::CommonName, "system:node:a".into()), (second, "system:node:b".into())]);
+        assert_eq!(twice.common_name, "system:node:b");
+        for masters in [
+            DnValue::TeletexString("system:masters".parse().unwrap()),
+            DnValue::BmpString("system:masters".parse().unwrap()),
+            DnValue::BmpString("system:masters\0".parse().unwrap()),
+        ] {
+            assert_eq!(read(vec![(DnType::OrganizationName, masters)]).organizations, ["system:masters"]);
         }
     }
 }

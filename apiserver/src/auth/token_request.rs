@@ -193,6 +193,7 @@ async fn lookup(authenticator: &Authenticator, key: &ResourceKey, namespace: &st
     }
 }
 
+/// An object as it is now: a token that names a namesake from before would be good for nothing.
 async fn find(authenticator: &Authenticator, key: &ResourceKey, namespace: &str, name: &str) -> Result<Value, Status> {
-    lookup(authenticator, key, namespace, name).await?.ok_or_else(|| Status::not_found(key.group, key.plural, name))
+    authenticator.objects().fresh(key, namespace, name).await?.ok_or_else(|| Status::not_found(key.group, key.plural, name))
 }

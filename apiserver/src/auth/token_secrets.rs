@@ -1,14 +1,15 @@
 //! Keeps Secrets of tokens filled. Every server does, by optimistic changes: the first one wins.
 //!
-//! In: Secrets that were written, and those of the last time that failed. Invariant: a Secret goes only where its account is known
-//! to be gone; who cannot find out looks again later.
+//! In: Secrets that were written, those whose account has gone, and those that were left wanting the last time. Invariant: a Secret
+//! goes only where its account is known to be gone; who cannot find out looks again later.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
     object::meta,
     registry::{self, Resource},
-    resources::{CONFIG_MAPS, SECRETS, SERVICE_ACCOUNTS},
+    resources::{CONFIG_MAPS, ResourceKey, SECRETS, SERVICE_ACCOUNTS},
     status::Status,
 };
 use serde_json::Value;
@@ -21,14 +22,16 @@ use super::{
     legacy::{self, Filling},
 };
 use crate::{
-    cache::{CachedObject, Change, ResourceCache, Window},
-    storage::{Guard, Outcome, Storage, keys::object as key_of},
+    cache::{CachedObject, Change, Event, ResourceCache, Window},
+    storage::{Guard, Outcome, Storage, keys::collection, keys::object as key_of},
 };
 
 /// Where every namespace has the certificate of the API's authority.
 const ROOT_CA: &str = "kube-root-ca.crt";
 /// Before what has failed is tried again, with jitter: a store that has lost its leader has another one within seconds.
 const PAUSE: Duration = Duration::from_secs(2);
+/// How long a new Secret waits for that certificate: it may have come with its namespace, before a controller was there.
+const ROOT_CA_AWAITED: SignedDuration = SignedDuration::from_mins(10);
 
 /// Fills until `cancel`.
 pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
@@ -42,42 +45,98 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 
 async fn follow(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
-    let Some(cache) = storage.caches.of(resource) else { return };
-    let mut news = storage.caches.news_of(&[SECRETS]);
-    let (mut window, mut failed) = (None, BTreeSet::new());
+    let kinds = [SECRETS, SERVICE_ACCOUNTS];
+    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Followed::of(storage, &key)) else { return };
+    let mut news = storage.caches.news_of(&kinds);
+    let mut wanting = BTreeSet::new();
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let secrets = tokio::select! {
-            () = news.changed() => written(&cache, &mut window),
+            () = news.changed() => concerned(&mut own, &mut accounts),
             // One that is gone by now needs nothing.
-            _ = again.tick(), if !failed.is_empty() => {
-                std::mem::take(&mut failed).iter().filter_map(|key: &String| cache.get(key)).collect()
+            _ = again.tick(), if !wanting.is_empty() => {
+                std::mem::take(&mut wanting).iter().filter_map(|key: &String| own.cache.get(key)).collect()
             }
         };
-        for object in secrets.iter().filter(|object| object.fields.iter().any(|field| **field == *legacy::SECRET_TYPE)) {
+        for object in secrets.iter().filter(|object| is_for_token(object)) {
             let secret = object.encoded.value();
-            if let Err(status) = fill(storage, keys, resource, &secret).await {
-                let (namespace, name) = (meta::namespace(&secret), meta::name(&secret));
-                tracing::debug!(namespace, name, %status, "a Secret may have no token yet");
-                failed.insert(key_of(resource, namespace, name));
+            let (namespace, name) = (meta::namespace(&secret), meta::name(&secret));
+            let filled = fill(storage, keys, resource, &secret).await;
+            let filled = filled.inspect_err(|status| tracing::debug!(namespace, name, %status, "a Secret may have no token yet"));
+            if filled.is_err() || awaits_authority(&secret, Timestamp::now()) {
+                wanting.insert(key_of(resource, namespace, name));
             }
         }
     }
 }
 
-/// Secrets that were written since the last time; all of them where nobody knows which.
-fn written(cache: &ResourceCache, window: &mut Option<Window>) -> Vec<Arc<CachedObject>> {
-    if let Some(Ok(events)) = window.as_mut().map(|window| cache.read(window, usize::MAX)) {
-        let put = |change: &Change| match change {
-            Change::Put(object, _) => Some(Arc::clone(object)),
-            Change::Delete(_) => None,
-        };
-        return events.iter().filter_map(|event| put(&event.change)).collect();
+fn awaits_authority(secret: &Value, now: Timestamp) -> bool {
+    let created = meta::text(secret, "creationTimestamp").parse();
+    secret["data"]["ca.crt"].is_null() && created.is_ok_and(|created| now.duration_since(created) < ROOT_CA_AWAITED)
+}
+
+fn is_for_token(secret: &CachedObject) -> bool {
+    secret.fields.iter().any(|field| **field == *legacy::SECRET_TYPE)
+}
+
+/// A kind, and how far its changes were read.
+struct Followed {
+    cache: Arc<ResourceCache>,
+    window: Option<Window>,
+}
+
+impl Followed {
+    fn of(storage: &Storage, key: &ResourceKey) -> Option<Self> {
+        Some(Self { cache: storage.caches.of(registry::of(key)?)?, window: None })
     }
-    let (objects, position) = cache.snapshot_and_window();
-    *window = Some(position);
-    objects.values().cloned().collect()
+
+    /// What has happened since the last time; `None` where nobody knows.
+    fn events(&mut self) -> Option<Vec<Arc<Event>>> {
+        let events = self.window.as_mut().and_then(|window| self.cache.read(window, usize::MAX).ok());
+        if events.is_none() {
+            self.window = Some(self.cache.snapshot_and_window().1);
+        }
+        events
+    }
+}
+
+/// Secrets that may need something since the last time; all of them where nobody knows which.
+fn concerned(secrets: &mut Followed, accounts: &mut Followed) -> Vec<Arc<CachedObject>> {
+    let (Some(of_secrets), Some(of_accounts)) = (secrets.events(), accounts.events()) else {
+        return secrets.cache.snapshot().values().cloned().collect();
+    };
+    let beside = |other: &CachedObject| -> Vec<Arc<CachedObject>> {
+        let prefix = collection(secrets.cache.resource, other.namespace());
+        secrets.cache.snapshot().under(&prefix).filter(|secret| is_for_token(secret)).cloned().collect()
+    };
+    let mut found: Vec<_> = of_secrets.iter().filter_map(|event| written(event)).cloned().collect();
+    for event in &of_accounts {
+        if let Change::Delete(account) = &event.change {
+            let is_own = |secret: &Arc<CachedObject>| legacy::account_of(&secret.encoded.value()) == account.name();
+            found.extend(beside(account).into_iter().filter(is_own));
+        }
+    }
+    found
+}
+
+fn written(event: &Event) -> Option<&Arc<CachedObject>> {
+    match &event.change {
+        Change::Put(object, _) => Some(object),
+        Change::Delete(_) => None,
+    }
+}
+
+/// A Secret that is of no use any more goes, or waits for its finalizers.
+fn deleted(mut secret: Value) -> Outcome {
+    if meta::finalizers(&secret).next().is_none() {
+        return Outcome::Remove(secret, Guard::default());
+    }
+    if !meta::is_deleting(&secret) {
+        meta::set(&mut secret, "deletionTimestamp", meta::time(Timestamp::now()));
+        meta::set(&mut secret, "deletionGracePeriodSeconds", 0);
+    }
+    Outcome::Store(secret, Guard::default())
 }
 
 /// Gives a Secret what it lacks, or takes it away with its account.
@@ -85,6 +144,9 @@ fn written(cache: &ResourceCache, window: &mut Option<Window>) -> Vec<Arc<Cached
 /// # Errors
 /// Nobody knows what has become of the account, or of the write.
 async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secret: &Value) -> Result<(), Status> {
+    if meta::is_deleting(secret) {
+        return Ok(());
+    }
     let (namespace, name, uid) = (meta::namespace(secret), meta::name(secret), meta::uid(secret));
     let objects = StoredObjects { storage: storage.clone() };
     let account = objects.fresh(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
@@ -95,12 +157,12 @@ async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secre
     }
     let change = |found: Value| {
         let sign = |claims: &legacy::LegacyClaims| keys.sign_legacy(claims).ok();
-        // A namesake has an event of its own.
-        let filling =
-            if meta::uid(&found) == uid { legacy::fill(&found, account.as_ref(), authority, sign) } else { Filling::Nothing };
+        // A namesake has an event of its own, and so has one that is for another account by now.
+        let is_same = meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
+        let filling = if is_same { legacy::fill(&found, account.as_ref(), authority, sign) } else { Filling::Nothing };
         Ok(match filling {
             Filling::Nothing => Outcome::Store(found, Guard::default()),
-            Filling::Remove => Outcome::Remove(found, Guard::default()),
+            Filling::Remove => deleted(found),
             Filling::Store(filled) => Outcome::Store(filled, Guard::default()),
         })
     };
@@ -115,12 +177,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::sync::atomic::Ordering;
 
+    use base64::{Engine, prelude::BASE64_STANDARD};
     use http::Method;
     use kontiki_store::kv::Kv;
     use serde_json::json;
 
     use super::*;
-    use crate::{auth::UserInfo, service::Options, testing};
+    use crate::{auth::UserInfo, service::Handle, service::Options, testing};
 
     #[tokio::test]
     async fn a_secret_outlives_the_time_in_which_nobody_knows_of_its_account() {
@@ -160,8 +223,51 @@ mod tests {
 
         let path = "/api/v1/namespaces/default/serviceaccounts/leaver";
         testing::call(&handle, &UserInfo::apiserver(), Method::DELETE, path, &Value::Null).await;
-        storage.change(secrets, "default", "leaver", touch).await.unwrap();
         testing::eventually(async || find("leaver").is_none().then_some(())).await;
         assert_eq!(has_token("builder").await, token, "its account was there all the time");
+    }
+
+    async fn send(handle: &Handle, method: Method, path: &str, body: Value) {
+        let path = format!("/api/v1/namespaces/default/{path}");
+        let (code, answer) = testing::call(handle, &UserInfo::apiserver(), method, &path, &body).await;
+        assert!(code.is_success(), "{answer}");
+    }
+
+    fn stored(handle: &Handle, name: &str) -> Option<Value> {
+        let found = handle.server().storage.get_cached(registry::of(&SECRETS)?, "default", name).ok()?;
+        Some(found.encoded.value())
+    }
+
+    /// Makes an account and a Secret of one name, and waits for its token.
+    async fn filled(handle: &Handle, name: &str, finalizers: &[&str]) {
+        send(handle, Method::POST, "serviceaccounts", json!({ "metadata": { "name": name } })).await;
+        let annotations = json!({ "kubernetes.io/service-account.name": name });
+        let metadata = json!({ "name": name, "annotations": annotations, "finalizers": finalizers });
+        send(handle, Method::POST, "secrets", json!({ "metadata": metadata, "type": legacy::SECRET_TYPE })).await;
+        testing::eventually(async || stored(handle, name).filter(|secret| secret["data"]["token"].is_string())).await;
+    }
+
+    #[tokio::test]
+    async fn a_secret_goes_with_its_account_once_its_finalizers_have() {
+        let handle = testing::server().await;
+        filled(&handle, "free", &[]).await;
+        filled(&handle, "held", &["example.com/backup"]).await;
+        filled(&handle, "other", &[]).await;
+        send(&handle, Method::DELETE, "serviceaccounts/free", Value::Null).await;
+        send(&handle, Method::DELETE, "serviceaccounts/held", Value::Null).await;
+        testing::eventually(async || stored(&handle, "free").is_none().then_some(())).await;
+        testing::eventually(async || stored(&handle, "held").filter(meta::is_deleting)).await;
+        send(&handle, Method::PATCH, "secrets/held", json!({ "metadata": { "finalizers": null } })).await;
+        testing::eventually(async || stored(&handle, "held").is_none().then_some(())).await;
+        assert!(stored(&handle, "other").is_some());
+    }
+
+    #[tokio::test]
+    async fn a_secret_gets_the_authority_that_comes_after_it() {
+        let handle = testing::server().await;
+        filled(&handle, "builder", &[]).await;
+        send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } })).await;
+        let encoded = BASE64_STANDARD.encode("late");
+        testing::eventually(async || stored(&handle, "builder").filter(|secret| secret["data"]["ca.crt"] == encoded)).await;
     }
 }

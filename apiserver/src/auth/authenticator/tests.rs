@@ -30,8 +30,7 @@ impl Objects for Fixed {
 
 fn authenticator(objects: &[(&'static str, &'static str, Value)]) -> Authenticator {
     let keys = Keys::from_pem(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
-    let objects = Fixed(objects.iter().map(|(plural, name, object)| ((*plural, *name), object.clone())).collect());
-    Authenticator::new(Arc::new(keys), "https://issuer".into(), Vec::new(), Arc::new(objects))
+    Authenticator::new(Arc::new(keys), "https://issuer".into(), Vec::new(), Arc::new(fixed(objects)))
 }
 
 fn account() -> (&'static str, &'static str, Value) {
@@ -268,5 +267,57 @@ async fn a_token_of_the_file_is_good_for_this_server_alone() {
         let answer =
             reviews::answer(&authenticator, &kontiki_api::registry::reviews::TOKEN_REVIEWS, &ann, review, now).await.unwrap();
         assert_eq!(answer["status"]["user"]["username"] == "ann", is_good, "{answer}");
+    }
+}
+
+/// What the cache has, and what the store has.
+struct Apart(Fixed, Fixed);
+
+#[async_trait]
+impl Objects for Apart {
+    fn cached(&self, key: &ResourceKey, _namespace: &str, name: &str) -> Option<Value> {
+        self.0.0.get(&(key.plural, name)).cloned()
+    }
+
+    async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+        self.1.fresh(key, namespace, name).await
+    }
+
+    async fn label(&self, _key: &ResourceKey, _object: &Value, _label: (&str, &str)) -> Result<(), Status> {
+        Ok(())
+    }
+}
+
+fn fixed(objects: &[(&'static str, &'static str, Value)]) -> Fixed {
+    Fixed(objects.iter().map(|(plural, name, object)| ((*plural, *name), object.clone())).collect())
+}
+
+#[tokio::test]
+async fn a_token_is_for_the_account_and_the_pod_of_now_whatever_the_cache_has() {
+    let mut authenticator = authenticator(&[]);
+    let anew = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
+    authenticator.objects = Arc::new(Apart(fixed(&[account(), pod("2", "builder")]), fixed(&[anew, pod("6", "builder")])));
+    let reference = json!({"kind": "Pod", "name": "web", "uid": "6"});
+    let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
+    assert_eq!(answer["metadata"]["uid"], "5");
+    authenticator.objects = Arc::new(Apart(fixed(&[account()]), fixed(&[])));
+    assert_eq!(request(&authenticator, json!({})).await.unwrap_err().code, 404);
+}
+
+#[tokio::test]
+async fn a_token_review_knows_the_tokens_that_nodes_join_with() {
+    let mut secret = json!({"type": "bootstrap.kubernetes.io/token", "metadata": {}, "data": {}});
+    let data = [("token-id", "abcdef"), ("token-secret", "0123456789abcdef"), ("usage-bootstrap-authentication", "true")];
+    for (key, value) in data {
+        secret["data"][key] = json!(base64::prelude::BASE64_STANDARD.encode(value));
+    }
+    let mut authenticator = authenticator(&[]);
+    authenticator.objects = Arc::new(Apart(fixed(&[("secrets", "bootstrap-token-abcdef", secret)]), fixed(&[])));
+    let (key, user) = (kontiki_api::registry::reviews::TOKEN_REVIEWS, UserInfo::anonymous());
+    for is_on in [true, false] {
+        authenticator.bootstrap_tokens = is_on;
+        let review = json!({"spec": {"token": "abcdef.0123456789abcdef"}});
+        let answer = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert_eq!(answer["status"]["user"]["username"] == "system:bootstrap:abcdef", is_on, "{answer}");
     }
 }

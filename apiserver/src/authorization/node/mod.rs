@@ -23,6 +23,10 @@ pub fn authorize(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Att
 }
 
 fn judge(graph: &Graph, rules: &[&PolicyRule], node: &str, request: &Attributes) -> Result<(), String> {
+    // No name is also that of all nodes, and of the node of pods that have none.
+    if node.is_empty() {
+        return deny(r#"unknown node for user "system:node:""#);
+    }
     let related = |kind| is_related(graph, node, kind, request);
     match (request.group.as_str(), request.resource.as_str()) {
         ("", "secrets") => read_object(request).and_then(|()| related(Kind::Secret)),

@@ -131,3 +131,13 @@ fn claims_that_were_made_for_a_pod_are_found_in_its_status() {
         [true, true, false]
     );
 }
+
+#[test]
+fn a_node_without_a_name_reads_neither_all_nodes_nor_pods_that_wait() {
+    for (resource, fields) in [("nodes", ""), ("pods", "spec.nodeName=")] {
+        let fields = FieldSelector::parse(fields).unwrap_or_default();
+        let request = Attributes { verb: "list".into(), resource: resource.into(), fields, ..Attributes::default() };
+        let refusal = Decision::Denied(r#"unknown node for user "system:node:""#.to_owned());
+        assert_eq!(authorize(&graph(), &[], "", &request), refusal, "{resource}");
+    }
+}
