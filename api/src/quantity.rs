@@ -138,14 +138,15 @@ impl FromStr for Quantity {
         let digits = format!("{whole}{fraction}");
         let mantissa: i128 = digits.parse().map_err(|_| QuantityError::Suffix)?;
         let places = i32::try_from(fraction.len()).map_err(|_| QuantityError::Format)?;
-        let power = 9 + exponent - places;
+        let power = exponent.saturating_add(9 - places);
         let value = mantissa.checked_mul(multiplier).ok_or(QuantityError::Suffix)?;
         let magnitude = 10_i128.checked_pow(power.unsigned_abs());
         let nano = match (magnitude, power >= 0) {
+            _ if value == 0 => 0,
             (Some(factor), true) => value.checked_mul(factor).unwrap_or(i128::MAX),
             (Some(factor), false) => ceiling(value, factor),
             (None, true) => i128::MAX,
-            (None, false) => i128::from(value != 0),
+            (None, false) => 1,
         };
         Ok(Self { nano: if negative { -nano } else { nano } })
     }
@@ -239,6 +240,13 @@ mod tests {
         assert_eq!("1.5Gi".parse::<Quantity>().unwrap().whole(), 3 << 29);
         for text in ["", "x", "1x", "1.2.3", "--1", "1ee"] {
             assert!(text.parse::<Quantity>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn no_exponent_turns_much_into_little_or_nothing_into_much() {
+        for (text, whole) in [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)] {
+            assert_eq!(text.parse::<Quantity>().unwrap().whole(), whole, "{text}");
         }
     }
 

@@ -197,4 +197,22 @@ mod tests {
         true_now["status"] = status;
         assert_eq!(quota_status(&true_now, &total, |name| name == "pods"), None);
     }
+
+    #[test]
+    fn a_pod_whose_grace_never_ends_is_charged() {
+        let usage = |deleted: &str, grace: i64| {
+            let pod = json!({"metadata": {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": grace}, "spec": {}});
+            PODS.usage(&pod, "2026-01-01T00:00:00Z".parse().unwrap()).to_string()
+        };
+        assert_eq!(usage("2025-01-01T00:00:00Z", 30), "count/pods=1");
+        assert_eq!(usage("8363-01-01T00:00:00Z", 200_000_000_000), "count/pods=1,pods=1");
+    }
+
+    #[test]
+    fn a_claim_whose_annotation_names_no_class_is_charged_to_none() {
+        let annotations = json!({"volume.beta.kubernetes.io/storage-class": ""});
+        let claim = json!({"metadata": {"annotations": annotations}, "spec": {"storageClassName": "gold"}});
+        let usage = Evaluator::new("", "persistentvolumeclaims").usage(&claim, Timestamp::UNIX_EPOCH);
+        assert_eq!(usage.to_string(), "count/persistentvolumeclaims=1,persistentvolumeclaims=1");
+    }
 }

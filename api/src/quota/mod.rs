@@ -15,4 +15,4 @@ pub use check::{Change, admit, matches, object_usage, quota_status};
 pub use extended::{ExtendedResources, made_for};
 pub use limited::{Limited, Uncovered, check_covered};
 pub use list::{Amount, List};
-pub use usage::{Evaluator, is_charged};
+pub use usage::{Evaluator, is_binary, is_charged};

@@ -160,7 +160,8 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     let deleted = meta::text(pod, "deletionTimestamp").parse::<Timestamp>();
     let grace = meta::get(pod, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     match (deleted, grace) {
-        (Ok(deleted), Some(grace)) => deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now <= end),
+        // An end too far away to be told has not come.
+        (Ok(deleted), Some(grace)) => !deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now > end),
         _ => true,
     }
 }
@@ -189,7 +190,8 @@ fn add_pod(list: &mut List, pod: &Value) {
 }
 
 /// Whether the pod, or else the first container that says an amount, says it with a binary suffix.
-fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
+#[must_use]
+pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
     let lists = ["containers", "initContainers"].into_iter();
     let containers = lists.filter_map(|list| spec.get(list)?.as_array()).flatten();
     let mut all = std::iter::once(spec).chain(containers);
@@ -213,8 +215,8 @@ fn add_service(list: &mut List, service: &Value) {
 }
 
 fn add_claim(list: &mut List, claim: &Value) {
-    let annotated = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class").unwrap_or_default();
-    let class = if annotated.is_empty() { text(claim, "/spec/storageClassName") } else { annotated };
+    let annotated = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
+    let class = annotated.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
     let mut add = |name: &str, amount: Amount| {
         list.add(name, amount);
         if !class.is_empty() {

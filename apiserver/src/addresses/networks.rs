@@ -175,7 +175,8 @@ pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec
         let networks = texts.filter_map(ServiceNetwork::parse);
         if meta::is_deleting(&cidr) {
             closed.extend(networks);
-        } else if conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
+        } else if conditions.all(|condition| condition["type"] != "Ready" || condition["status"] == "True") {
+            // One that no controller has looked at yet counts as ready.
             added.extend(networks);
         }
     }

@@ -100,8 +100,7 @@ pub fn held(service: &Value) -> BTreeSet<u16> {
 pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
     let port = u64::from(port);
     if let Some(index) = entries(asked).position(|entry| number(&entry["nodePort"]) == port) {
-        let field = format!("spec.ports[{index}].nodePort");
-        return Some(Refusal::Field(FieldError::invalid(field, &json!(port), TAKEN)));
+        return Some(invalid(index, port, TAKEN));
     }
     let is_health = number(&asked["spec"]["healthCheckNodePort"]) == port;
     is_health.then(|| Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
@@ -127,7 +126,9 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
         if !reachable {
             entries[index].as_object_mut().into_iter().for_each(|port| drop(port.remove("nodePort")));
         } else if wanted > 0 {
-            check_range(index, wanted, choice.node_ports)?;
+            if !chosen.allows(wanted) {
+                return Err(invalid(index, wanted, &choice.node_ports.refusal()));
+            }
         } else if gives {
             let port = match shared(&entries, index).filter(|_| old.is_none()) {
                 Some(port) => port,
@@ -143,14 +144,30 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
         let asked = number(&service["spec"]["healthCheckNodePort"]);
         let failed = "failed to allocate a HealthCheck NodePort 0: range is full";
         let port = if asked > 0 { asked } else { u64::from(chosen.next(failed)?) };
-        if u16::try_from(port).is_ok_and(|port| choice.node_ports.contains(port)) {
+        if chosen.allows(port) {
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
             let why = choice.node_ports.refusal();
             return Err(Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {why}")));
         }
+        if let Some(index) = clash(service)
+            && old.and_then(clash).is_none()
+        {
+            // Of the two uses the later one is refused.
+            return Err(if old.is_some_and(needs_health_check) {
+                invalid(index, port, TAKEN)
+            } else {
+                Refusal::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"))
+            });
+        }
     }
     Ok(())
+}
+
+/// The entry whose node port is that of the health check.
+fn clash(service: &Value) -> Option<usize> {
+    let health = number(&service["spec"]["healthCheckNodePort"]);
+    entries(service).position(|entry| health > 0 && number(&entry["nodePort"]) == health)
 }
 
 /// The node port of another entry for the same port of the Service: one number for TCP and UDP.
@@ -160,12 +177,8 @@ fn shared(entries: &Value, index: usize) -> Option<u64> {
     list.iter().filter(same).map(|entry| number(&entry["nodePort"])).find(|port| *port > 0)
 }
 
-fn check_range(index: usize, port: u64, range: NodePorts) -> Result<(), Refusal> {
-    if u16::try_from(port).is_ok_and(|port| range.contains(port)) {
-        return Ok(());
-    }
-    let field = format!("spec.ports[{index}].nodePort");
-    Err(Refusal::Field(FieldError::invalid(field, &json!(port), range.refusal())))
+fn invalid(index: usize, port: u64, why: &str) -> Refusal {
+    Refusal::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
 }
 
 /// Ports that a Service is given one after the other.
@@ -177,6 +190,11 @@ struct Chosen<'a> {
 }
 
 impl Chosen<'_> {
+    /// Whether a port may be asked for. One that the Service has is kept, also where the range is another by now.
+    fn allows(&self, port: u64) -> bool {
+        u16::try_from(port).is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
+    }
+
     fn next(&mut self, full: &str) -> Result<u16, Refusal> {
         let first = self.choice.node_ports.0;
         let (count, reserved) = self.choice.node_ports.counts();
@@ -291,5 +309,27 @@ mod tests {
         let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
         let full = Err(Refusal::Internal("failed to allocate a nodePort: range is full".to_owned()));
         assert_eq!(allocate(&mut service, None, &choice(&|_| true)), full);
+    }
+
+    fn balancer(port: u16, health: u16) -> Value {
+        let ports = json!([{"port": 1, "nodePort": port}]);
+        json!({"spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": health, "ports": ports}})
+    }
+
+    #[test]
+    fn a_service_keeps_its_ports_of_a_range_that_is_no_more() {
+        let old = balancer(80, 81);
+        assert_eq!(given(old.clone(), Some(&old)), Ok(vec![80, 81]));
+        assert!(given(balancer(82, 81), Some(&old)).is_err(), "it gets no further one");
+    }
+
+    #[test]
+    fn health_is_not_checked_at_a_port_of_the_service_itself() {
+        let both = balancer(30_001, 30_001);
+        let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is already allocated";
+        assert_eq!(given(both.clone(), None), Err(Refusal::Internal(words.to_owned())));
+        let Err(Refusal::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else { panic!("it was given") };
+        assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[0].nodePort", TAKEN));
+        assert!(given(both.clone(), Some(&both)).is_ok(), "what is stored so can still be changed");
     }
 }

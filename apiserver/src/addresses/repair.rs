@@ -169,7 +169,10 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
             let value = Bytes::from(format!("{namespace}/{name}"));
             storage.put_if(&holds, &ports::key(port), value).await.map_err(|status| status.message)?;
         }
-        tell(handle, service, (reason, &note), now).await?;
+        // A namespace that is being deleted takes no events; the other ports are mended all the same.
+        if let Err(message) = tell(handle, service, (reason, &note), now).await {
+            tracing::debug!(namespace, name, message, "the owner of a node port is not told");
+        }
     }
     for port in findings.leaked {
         metrics.ports.get_or_create(&Labels { r#type: "leak" }).inc();
@@ -285,5 +288,20 @@ mod tests {
         ] {
             assert!(text.contains(line), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_owner_who_cannot_be_told_holds_up_no_repair() {
+        let handle = testing::server().await;
+        let namespace = json!({"metadata": {"name": "going"}});
+        for (path, object) in [("/api/v1/namespaces", namespace), ("/api/v1/namespaces/going/services", service("a", 30_001))] {
+            assert_eq!(testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code, 201);
+        }
+        assert_eq!(testing::send(&handle, Method::DELETE, "/api/v1/namespaces/going", &[], "").await.code, 200);
+        let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
+        handle.server().options.kv.delete_range(gone).await.unwrap();
+        put(&handle, ports::key(30_500), "default/gone".to_owned()).await;
+        once(&handle, &Metrics::default(), Timestamp::now()).await.unwrap();
+        assert!(exists(&handle, 30_001).await && !exists(&handle, 30_500).await);
     }
 }

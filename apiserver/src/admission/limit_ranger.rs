@@ -8,6 +8,7 @@ use kontiki_api::{
     kinds::pod::resources::{Amounts, amounts, pod_limits, pod_requests},
     object::{Pointer, meta},
     quantity::Quantity,
+    quota::{Amount, is_binary},
     resources::{LIMIT_RANGES, PERSISTENT_VOLUME_CLAIMS, PODS},
     status::Status,
 };
@@ -123,7 +124,8 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
         match limit["type"].as_str() {
             Some("Container") => {
                 for container in &containers {
-                    check(limit, "Container", &amounts(container, "requests"), &amounts(container, "limits"), &mut errors);
+                    let (requests, limits) = (amounts(container, "requests"), amounts(container, "limits"));
+                    check(limit, "Container", container, &requests, &limits, &mut errors);
                 }
             }
             Some("Pod") => {
@@ -131,7 +133,7 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
                 if let Some(spec) = spec.as_object_mut() {
                     spec.remove("overhead");
                 }
-                check(limit, "Pod", &pod_requests(&spec), &pod_limits(&spec), &mut errors);
+                check(limit, "Pod", &spec, &pod_requests(&spec), &pod_limits(&spec), &mut errors);
             }
             _ => {}
         }
@@ -142,12 +144,14 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
     errors
 }
 
-fn check(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut Vec<String>) {
+fn check(limit: &Value, kind: &str, holder: &Value, requests: &Amounts, limits: &Amounts, errors: &mut Vec<String>) {
+    let request = |name: &str| written(holder, "requests", name, requests);
+    let most = |name: &str| written(holder, "limits", name, limits);
     for (name, bound) in entries(limit, "min") {
-        errors.extend(minimum(kind, name, bound, requests.get(name), limits.get(name)));
+        errors.extend(minimum(kind, name, bound, request(name), most(name)));
     }
     for (name, bound) in entries(limit, "max") {
-        errors.extend(maximum(kind, name, bound, requests.get(name), limits.get(name)));
+        errors.extend(maximum(kind, name, bound, request(name), most(name)));
     }
     for (name, bound) in entries(limit, "maxLimitRequestRatio") {
         errors.extend(ratio(kind, name, bound, requests.get(name), limits.get(name)));
@@ -160,7 +164,7 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     let mut errors = Vec::new();
     for limit in limits(range).filter(|limit| limit["type"] == kind) {
         for (name, bound) in entries(limit, "min") {
-            errors.extend(minimum(kind, name, bound, requests.get(name), None));
+            errors.extend(minimum(kind, name, bound, written(&claim["spec"], "requests", name, &requests), None));
         }
         for (name, bound) in entries(limit, "max") {
             let (text, bound) = parse(bound);
@@ -190,29 +194,29 @@ fn parse(bound: &Value) -> (String, Quantity) {
     (text, quantity)
 }
 
-/// An amount in the form, binary or decimal, of the bound that it breaks.
-fn like(bound: &str, amount: Quantity) -> String {
-    if bound.ends_with('i') { amount.to_binary() } else { amount.to_string() }
+/// One of the amounts of a container, a pod or a claim, in the form, binary or decimal, that its owner chose.
+fn written(holder: &Value, field: &str, name: &str, all: &Amounts) -> Option<Amount> {
+    all.get(name).map(|quantity| Amount { quantity: *quantity, binary: is_binary(holder, field, name) })
 }
 
-fn minimum(kind: &str, name: &str, bound: &Value, request: Option<&Quantity>, limit: Option<&Quantity>) -> Option<String> {
+fn minimum(kind: &str, name: &str, bound: &Value, request: Option<Amount>, limit: Option<Amount>) -> Option<String> {
     let (text, bound) = parse(bound);
     let rule = format!("minimum {name} usage per {kind} is {text}");
     match (request, limit) {
         (None, _) => Some(format!("{rule}.  No request is specified")),
-        (Some(request), _) if *request < bound => Some(format!("{rule}, but request is {}", like(&text, *request))),
-        (_, Some(limit)) if *limit < bound => Some(format!("{rule}, but limit is {}", like(&text, *limit))),
+        (Some(request), _) if request.quantity < bound => Some(format!("{rule}, but request is {request}")),
+        (_, Some(limit)) if limit.quantity < bound => Some(format!("{rule}, but limit is {limit}")),
         _ => None,
     }
 }
 
-fn maximum(kind: &str, name: &str, bound: &Value, request: Option<&Quantity>, limit: Option<&Quantity>) -> Option<String> {
+fn maximum(kind: &str, name: &str, bound: &Value, request: Option<Amount>, limit: Option<Amount>) -> Option<String> {
     let (text, bound) = parse(bound);
     let rule = format!("maximum {name} usage per {kind} is {text}");
     match (request, limit) {
         (_, None) => Some(format!("{rule}.  No limit is specified")),
-        (_, Some(limit)) if *limit > bound => Some(format!("{rule}, but limit is {}", like(&text, *limit))),
-        (Some(request), _) if *request > bound => Some(format!("{rule}, but request is {}", like(&text, *request))),
+        (_, Some(limit)) if limit.quantity > bound => Some(format!("{rule}, but limit is {limit}")),
+        (Some(request), _) if request.quantity > bound => Some(format!("{rule}, but request is {request}")),
         _ => None,
     }
 }
@@ -317,5 +321,14 @@ mod tests {
         let claim = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
         let storage = range(json!({"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}));
         assert_eq!(check_claim(&claim, &storage), ["maximum storage usage per PersistentVolumeClaim is 1Gi, but request is 2Gi"]);
+    }
+
+    #[test]
+    fn an_amount_is_told_in_its_owners_form_whatever_the_bounds() {
+        let refused = |kind: &str, bound: &str, limit: &str| {
+            check_pod(&pod(json!({}), json!({"memory": limit})), &range(json!({"type": kind, "max": {"memory": bound}})))
+        };
+        assert_eq!(refused("Container", "500M", "1Gi"), ["maximum memory usage per Container is 500M, but limit is 1Gi"]);
+        assert_eq!(refused("Pod", "1Gi", "2G"), ["maximum memory usage per Pod is 1Gi, but limit is 2G"]);
     }
 }

@@ -30,7 +30,7 @@ impl Plugin for TaintNodesByCondition {
 
 fn taint(node: &mut Value) {
     let mut taints = node.at("/spec/taints").and_then(Value::as_array).cloned().unwrap_or_default();
-    if !taints.iter().any(|taint| taint["key"] == NOT_READY) {
+    if !taints.iter().any(|taint| taint["key"] == NOT_READY && taint["effect"] == "NoSchedule") {
         taints.push(json!({ "key": NOT_READY, "effect": "NoSchedule" }));
         node["spec"]["taints"] = Value::Array(taints);
     }
@@ -47,5 +47,13 @@ mod tests {
         taint(&mut node);
         taint(&mut node);
         assert_eq!(node["spec"]["taints"].as_array().unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_taint_of_another_effect_does_not_stand_in() {
+        let weak = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
+        let mut node = json!({"spec": {"taints": [weak]}});
+        taint(&mut node);
+        assert_eq!(node["spec"]["taints"], json!([weak, {"key": NOT_READY, "effect": "NoSchedule"}]));
     }
 }

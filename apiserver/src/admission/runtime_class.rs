@@ -8,9 +8,9 @@ use kontiki_api::{
     resources::{PODS, RUNTIME_CLASSES},
     status::Status,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
+use super::{Operation, Plugin, Request, lookup, optional::merge_tolerations};
 use crate::service::ApiServer;
 
 /// The plugin.
@@ -79,15 +79,7 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     if !selector.is_empty() {
         pod["spec"]["nodeSelector"] = Value::Object(selector);
     }
-    let mut tolerations = pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
-    for added in scheduling["tolerations"].as_array().into_iter().flatten() {
-        if !tolerations.contains(added) {
-            tolerations.push(added.clone());
-        }
-    }
-    if !tolerations.is_empty() {
-        pod["spec"]["tolerations"] = json!(tolerations);
-    }
+    merge_tolerations(pod, scheduling["tolerations"].as_array().cloned().unwrap_or_default());
     Ok(())
 }
 
@@ -104,6 +96,8 @@ fn check_overhead(pod: &Value, class: &Value) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -125,5 +119,15 @@ mod tests {
         let mut other = json!({"spec": {"overhead": {"cpu": "1"}}});
         assert!(apply(&mut other, &class).unwrap_err().contains("doesn't match"));
         assert!(check_overhead(&other, &Value::Null).unwrap_err().contains("without corresponding"));
+    }
+
+    #[test]
+    fn what_a_class_bears_for_ever_its_pods_do() {
+        let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
+        let mut for_a_while = for_ever.clone();
+        for_a_while["tolerationSeconds"] = json!(300);
+        let mut pod = json!({"spec": {"tolerations": [for_a_while]}});
+        assert_eq!(apply(&mut pod, &json!({"scheduling": {"tolerations": [for_ever]}})), Ok(()));
+        assert_eq!(pod["spec"]["tolerations"], json!([for_ever]));
     }
 }

@@ -156,7 +156,11 @@ impl ResourceRule {
 
 impl PathRule {
     fn covers(&self, info: &RequestInfo) -> bool {
-        let under = |own: &String| own.strip_suffix('*').is_some_and(|prefix| info.path.starts_with(prefix));
+        // A path stands for all below it too, with a star or without.
+        let under = |own: &String| {
+            let folder = own.trim_end_matches('*').trim_end_matches('/');
+            info.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+        };
         has(&self.verbs, &info.verb) && (has(&self.urls, &info.path) || self.urls.iter().any(under))
     }
 }
@@ -297,5 +301,14 @@ mod tests {
         assert_eq!(configuration.levels.keys().collect::<Vec<_>>(), ["catch-all", "exempt"]);
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
         assert_eq!(configuration.classify(&UserInfo::anonymous(), &info).schema, "catch-all");
+    }
+
+    #[test]
+    fn a_path_stands_for_those_below_it() {
+        let schema = |path: &str| {
+            let info = RequestInfo::parse(&Method::GET, &path.parse().unwrap());
+            Configuration::default().classify(&UserInfo::anonymous(), &info).schema
+        };
+        assert_eq!(["/livez/ping", "/readyz/", "/readyzz"].map(schema), ["probes", "probes", "global-default"]);
     }
 }

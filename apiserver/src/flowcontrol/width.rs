@@ -2,7 +2,7 @@
 
 use kontiki_api::registry;
 
-use crate::{request::RequestInfo, storage::Storage};
+use crate::{authorization::Attributes, request::RequestInfo, storage::Storage};
 
 /// Objects that one seat is good for.
 const OBJECTS_A_SEAT: usize = 100;
@@ -19,7 +19,10 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     let resource = registry::find(group, version, plural).or_else(|| storage.caches.custom.find(group, version, plural));
     let objects = resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
     let limit = if info.is_list_whole() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
-    of_list(objects, limit)
+    let seats = of_list(objects, limit);
+    // One object is found by its key, however many there are: so nodes ask for each Secret of their pods.
+    let has_place = !info.namespace.is_empty() || resource.is_some_and(|resource| !resource.key.namespaced);
+    if seats > 1 && has_place && !Attributes::of_request(info).name.is_empty() { 1 } else { seats }
 }
 
 fn of_list(objects: usize, limit: usize) -> u32 {
@@ -30,11 +33,27 @@ fn of_list(objects: usize, limit: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use http::Method;
+
     use super::*;
+    use crate::{auth::UserInfo, testing};
 
     #[test]
     fn a_large_list_is_wide() {
         let widths = [(0, 0), (100, 0), (101, 0), (5000, 0), (5000, 150)].map(|(objects, limit)| of_list(objects, limit));
         assert_eq!(widths, [1, 1, 2, 10, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_list_of_one_name_takes_one_seat() {
+        let (handle, path) = (testing::server().await, "/api/v1/namespaces/default/configmaps");
+        for number in 0..=OBJECTS_A_SEAT {
+            let map = serde_json::json!({"metadata": {"name": format!("m{number}")}});
+            testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &map).await;
+        }
+        let storage = &handle.server().storage;
+        let width = |query: &str| seats(&RequestInfo::parse(&Method::GET, &format!("{path}{query}").parse().unwrap()), storage);
+        testing::eventually(async || (width("") == 2).then_some(())).await;
+        assert_eq!((width("?fieldSelector=metadata.name%3Dm1"), width("?fieldSelector=metadata.name!%3Dm1")), (1, 2));
     }
 }

@@ -56,6 +56,7 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
             request.headers_mut().append(name.clone(), value.clone());
         }
     }
+    join_cookies(request.headers_mut());
     if !request.headers().contains_key(header::HOST)
         && let Ok(host) = HeaderValue::from_str(&info.authority)
     {
@@ -69,6 +70,16 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
         }
     }
     Ok(request)
+}
+
+/// Over HTTP/2 each cookie may come in a header of its own; who speaks HTTP/1.1 reads one such header.
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1
+        && let Ok(all) = HeaderValue::from_bytes(&cookies.join(b"; ".as_slice()))
+    {
+        headers.insert(header::COOKIE, all);
+    }
 }
 
 /// The body of a request that has none.

@@ -89,3 +89,11 @@ async fn what_cannot_be_reached_is_told_in_kubernetes_words() {
         assert_eq!((found.as_u16(), body["message"].as_str().unwrap_or_default()), (code, message), "{path}");
     }
 }
+
+#[test]
+fn cookies_that_came_one_by_one_travel_in_one_header() {
+    let call = call(Method::GET, "/api/v1/namespaces/default/pods/p/proxy/", &[("cookie", "a=1"), ("cookie", "b=2")]);
+    let request = pass::outgoing(&call, "/", false).unwrap();
+    let cookies: Vec<&str> = request.headers().get_all(header::COOKIE).iter().map(|value| value.to_str().unwrap()).collect();
+    assert_eq!(cookies, ["a=1; b=2"]);
+}

@@ -100,10 +100,14 @@ fn referenced(pod: &Value) -> Option<&'static str> {
         items(container, "env").iter().any(|entry| entry.get("valueFrom").is_some_and(|from| present(from, "configMapKeyRef")))
             || items(container, "envFrom").iter().any(|entry| present(entry, "configMapRef"))
     });
+    let in_volumes = items(spec, "volumes").iter().any(|volume| {
+        let names_one = |source: &Value| !text(source, "/configMap/name").is_empty();
+        names_one(volume) || items(&volume["projected"], "sources").iter().any(names_one)
+    });
     if names_secrets(pod) {
         return Some("secrets");
     }
-    if in_environment {
+    if in_environment || in_volumes {
         return Some("configmaps");
     }
     if !items(spec, "resourceClaims").is_empty() {

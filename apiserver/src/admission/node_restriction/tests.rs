@@ -125,6 +125,10 @@ fn a_mirror_pod_refers_to_nothing() {
         let refused = create(&pod(json!([source]), &owner)).unwrap_err();
         assert_eq!(refused, "node \"n\" can not create pods that reference secrets");
     }
+    for source in [json!({"projected": {"sources": [{"configMap": {"name": "c"}}]}}), json!({"configMap": {"name": "c"}})] {
+        let refused = create(&pod(json!([source]), &owner)).unwrap_err();
+        assert_eq!(refused, "node \"n\" can not create pods that reference configmaps");
+    }
     let mut stranger = owner;
     stranger["uid"] = json!("2");
     assert_eq!(create(&pod(json!([]), &stranger)).unwrap_err(), "node n UID mismatch: expected 2 got 1");

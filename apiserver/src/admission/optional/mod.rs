@@ -15,7 +15,7 @@ pub use namespaces::{NamespaceAutoProvision, NamespaceExists};
 pub use node_selector::{PodNodeSelector, Selectors};
 pub use owners::OwnerReferencesPermissionEnforcement;
 pub use pods::{AlwaysPullImages, ExtendedResourceToleration, LimitPodHardAntiAffinityTopology};
-pub use tolerations::{PodTolerationRestriction, Tolerations};
+pub use tolerations::{PodTolerationRestriction, Tolerations, merge as merge_tolerations};
 
 use super::{Operation, Request};
 use kontiki_api::resources::PODS;

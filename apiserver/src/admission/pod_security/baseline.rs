@@ -175,7 +175,9 @@ pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
 pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Finding> {
     let allowed = |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
     let ours = |key: &str| {
-        key == "seccomp.security.alpha.kubernetes.io/pod" || key.starts_with("container.seccomp.security.alpha.kubernetes.io/")
+        let container = key.strip_prefix("container.seccomp.security.alpha.kubernetes.io/");
+        key == "seccomp.security.alpha.kubernetes.io/pod"
+            || pod.containers.iter().any(|own| Some(text(own, "/name")) == container)
     };
     let bad = pod.annotations.iter().filter(|(key, value)| ours(key) && !allowed(value));
     let mut bad: Vec<String> = bad.map(|(key, value)| format!("{key}={value:?}")).collect();

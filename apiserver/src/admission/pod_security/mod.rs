@@ -11,6 +11,8 @@ mod pod;
 mod policy;
 mod restricted;
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use kontiki_api::{
     object::{Pointer, meta, text},
@@ -27,7 +29,7 @@ use pod::Pod;
 use policy::{LevelVersion, Policy, Violations, evaluate};
 
 /// Workloads, and where their pods' template is.
-const WORKLOADS: [(&str, &str, &str); 9] = [
+const WORKLOADS: [(&str, &str, &str); 8] = [
     ("", "podtemplates", "/template"),
     ("", "replicationcontrollers", "/spec/template"),
     ("apps", "deployments", "/spec/template"),
@@ -36,7 +38,6 @@ const WORKLOADS: [(&str, &str, &str); 9] = [
     ("apps", "daemonsets", "/spec/template"),
     ("batch", "jobs", "/spec/template"),
     ("batch", "cronjobs", "/spec/jobTemplate/spec/template"),
-    ("extensions", "replicationcontrollers", "/spec/template"),
 ];
 /// Annotation of the audit event: by which level a pod was judged.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
@@ -187,7 +188,6 @@ fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value]) -> Vec<String> 
     let count = pods.len();
     let partly = (count > NAMED_MAX)
         .then(|| format!("new PodSecurity enforce level only checked against the first {NAMED_MAX} of {count} existing pods"));
-    groups.sort_by(|one, other| one.1.cmp(&other.1));
     let head = (!groups.is_empty()).then(|| {
         format!("existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{}\"", policy.enforce)
     });
@@ -196,7 +196,7 @@ fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value]) -> Vec<String> 
         2 => format!("{name} (and 1 other pod): {reasons}"),
         count => format!("{name} (and {} other pods): {reasons}", count - 1),
     };
-    partly.into_iter().chain(head).chain(groups.iter().map(line)).collect()
+    partly.into_iter().chain(head).chain(groups.iter().map(line).collect::<BTreeSet<_>>()).collect()
 }
 
 #[cfg(test)]

@@ -183,6 +183,7 @@ pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
     let when = |condition: bool, check: fn(&Pod<'_>) -> Option<Finding>| if condition { check(pod) } else { None };
     let hardened_capabilities = restricted && has(22);
     let hardened_seccomp = restricted && has(19);
+    let hardened_proc_mount = restricted && has(35);
     let findings = [
         when(baseline, baseline::app_armor),
         when(baseline && !hardened_capabilities, baseline::capabilities),
@@ -191,7 +192,7 @@ pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
         when(baseline, baseline::host_ports),
         when(baseline && has(34), baseline::probe_hosts),
         when(baseline, baseline::privileged),
-        when(baseline && (restricted || !mapped), baseline::proc_mount),
+        when(baseline && !hardened_proc_mount && !mapped, baseline::proc_mount),
         if baseline { baseline::selinux(pod, has(31)) } else { None },
         when(baseline && !hardened_seccomp && !has(19), baseline::seccomp_annotations),
         when(baseline && !hardened_seccomp && has(19), baseline::seccomp),
@@ -199,6 +200,7 @@ pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
         when(baseline, baseline::host_process),
         when(restricted && has(8) && !windows, restricted::privilege_escalation),
         when(hardened_capabilities && !windows, restricted::capabilities),
+        when(hardened_proc_mount, baseline::proc_mount),
         when(restricted, restricted::volumes),
         when(restricted && !mapped, restricted::run_as_non_root),
         when(restricted && has(23) && !mapped, restricted::run_as_user),

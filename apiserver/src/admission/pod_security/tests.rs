@@ -41,6 +41,23 @@ fn a_plain_pod_is_baseline_and_not_restricted() {
 }
 
 #[test]
+fn a_check_that_a_level_takes_over_moves_to_its_place() {
+    let mut pod = hardened();
+    pod["spec"]["containers"][0]["securityContext"] = json!({"procMount": "Unmasked", "capabilities": {"drop": ["ALL"]}});
+    let reasons = |text: &str| evaluate(level(text), &Pod::of(&pod)).unwrap().reasons();
+    assert_eq!(reasons("restricted:v1.34"), "procMount, allowPrivilegeEscalation != false");
+    assert_eq!(reasons("restricted"), "allowPrivilegeEscalation != false, procMount");
+}
+
+#[test]
+fn old_levels_read_the_seccomp_annotations_of_containers_that_are_there() {
+    let annotations = json!({"container.seccomp.security.alpha.kubernetes.io/c": "unconfined"});
+    let pod = |name: &str| json!({"metadata": {"annotations": annotations}, "spec": {"containers": [{"name": name}]}});
+    assert!(broken("baseline:v1.18", &pod("c")).starts_with("seccompProfile"));
+    assert_eq!(broken("baseline:v1.18", &pod("d")), "");
+}
+
+#[test]
 fn each_check_refuses_in_kubernetes_words() {
     let context = |context: Value| json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}});
     let of_pod = |context: Value| json!({"spec": {"securityContext": context, "containers": []}});

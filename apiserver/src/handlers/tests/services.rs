@@ -112,12 +112,6 @@ async fn a_service_may_have_an_address_of_a_network_that_was_added() {
     let cidr = json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["203.0.113.0/24"] } });
     assert_eq!(post(&handle, path, &cidr).await.code, StatusCode::CREATED);
     let asked = service("a", json!({ "clusterIP": "203.0.113.10", "ports": [{ "port": 80 }] }));
-    assert_eq!(post(&handle, SERVICES, &asked).await.code, StatusCode::UNPROCESSABLE_ENTITY, "it is not ready");
-    let media = [("content-type", "application/merge-patch+json")];
-    let ready =
-        json!({ "type": "Ready", "status": "True", "reason": "", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z" });
-    let status = json!({ "status": { "conditions": [ready] } }).to_string();
-    let patched = testing::send(&handle, Method::PATCH, &format!("{path}/more/status"), &media, status).await;
-    assert_eq!(patched.code, StatusCode::OK, "{}", patched.json());
+    // No controller has called it ready yet.
     assert_eq!(post(&handle, SERVICES, &asked).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
 }
