@@ -49,6 +49,13 @@ fn put(number: usize) -> pb::PutRequest {
     pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
 }
 
+/// A copy of a member's data in a place of its own: a database that was shut down closes a moment later, and writes by path until then.
+fn copy_beside(whole: &Path) -> PathBuf {
+    let to = tempfile::tempdir_in(whole.parent().unwrap()).unwrap().keep();
+    copy(whole, &to);
+    to
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -112,11 +119,11 @@ async fn fill(folder: &Path, ip: std::net::IpAddr) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
+    let whole = folder.path().join("whole");
     fill(&whole, ip).await;
+    let mut damaged = PathBuf::new();
     for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
-        let _ = fs::remove_dir_all(&damaged);
-        copy(&whole, &damaged);
+        damaged = copy_beside(&whole);
         fs::remove_file(damaged.join(&lost)).or_else(|_| fs::remove_dir_all(damaged.join(&lost))).unwrap();
         let left = tables(&damaged);
         // Whoever goes on has answered for every key.
@@ -135,17 +142,17 @@ async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_state_is_noticed_and_never_answered_from() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
-    let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
+    let whole = folder.path().join("whole");
     fill(&whole, ip).await;
     let (files, mut noticed) = (files(&whole), 0);
     for file in &files {
         let bytes = fs::read(whole.join(file)).unwrap();
         for flip in 0..FLIPS {
-            let _ = fs::remove_dir_all(&damaged);
-            copy(&whole, &damaged);
+            let damaged = copy_beside(&whole);
             let mut changed = bytes.clone();
             changed[bytes.len() * flip / FLIPS] ^= 1 << (flip % 8);
             fs::write(damaged.join(file), changed).unwrap();
+            println!("{}: byte {} of {}", file.display(), bytes.len() * flip / FLIPS, bytes.len());
             let is_noticed = notices(&damaged, ip).await;
             assert!(!is_noticed || !tables(&damaged).is_empty(), "{}: nothing is left to save", file.display());
             noticed += usize::from(is_noticed);
