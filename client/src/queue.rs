@@ -20,6 +20,8 @@ use crate::metrics::Tally;
 const RETRY_MIN: Duration = Duration::from_millis(5);
 /// Longest wait after a failure: a level-triggered reconciler loses nothing by looking again.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Longest wait of all: objects may name times that no clock can count to, and whoever looks too early asks for the rest.
+const DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A queue of keys.
 pub struct WorkQueue<K> {
@@ -71,7 +73,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         if delay.is_zero() {
             return self.add(key);
         }
-        self.state.lock().delay(key, Instant::now() + delay);
+        self.state.lock().delay(key, Instant::now() + delay.min(DELAY_MAX));
         self.changed.notify_one();
     }
 
@@ -217,6 +219,13 @@ mod tests {
         assert_eq!(queue.next().await, "a");
         queue.done(&"a");
         assert!(queue.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_would_wait_for_ages_comes_earlier() {
+        let queue = WorkQueue::new("test");
+        queue.add_after("a", Duration::MAX);
+        assert_eq!(queue.next().await, "a");
     }
 
     #[tokio::test(start_paused = true)]
