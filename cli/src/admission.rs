@@ -42,7 +42,8 @@ impl Arguments {
     /// Plugins that are wanted have to be there, and cannot be unwanted as well.
     fn misnamed(&self) -> Vec<String> {
         let plugins = admission::plugins(&admission::Configuration::default());
-        let known: BTreeSet<&str> = plugins.iter().map(|plugin| plugin.name()).chain(PLUGINS_WITHOUT_WORK).collect();
+        let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
+        let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(PLUGINS_WITHOUT_WORK).collect();
         let (on, off) = (&self.enable_admission_plugins, &self.disable_admission_plugins);
         let mut mistakes = Vec::new();
         for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)] {

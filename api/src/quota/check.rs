@@ -30,7 +30,7 @@ fn used(quota: &Value) -> List {
 /// Whether an object falls under a quota: it uses something that the quota bounds and has its scopes.
 #[must_use]
 pub fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
-    hard(quota).0.keys().any(|name| evaluator.measures(name)) && scope::matches(evaluator.plural, object, quota)
+    hard(quota).0.keys().any(|name| evaluator.measures(name)) && scope::matches(evaluator, object, quota)
 }
 
 /// What a change adds to a quota's usage; nothing where it does not touch the quota. Otherwise why it does not fit.
@@ -72,7 +72,7 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
 /// What an object uses of a quota, as the controller counts it.
 #[must_use]
 pub fn object_usage(evaluator: Evaluator<'_>, object: &Value, quota: &Value, now: Timestamp) -> List {
-    if scope::matches(evaluator.plural, object, quota) { evaluator.usage(object, now) } else { List::default() }
+    if scope::matches(evaluator, object, quota) { evaluator.usage(object, now) } else { List::default() }
 }
 
 /// The status of a quota whose objects use this in all, where it differs from what the quota says. `measured` tells
@@ -127,6 +127,13 @@ mod tests {
             create(PODS, &asks, &unknown).unwrap_err(),
             "status unknown for quota: q, resources: count/pods,pods,requests.memory"
         );
+    }
+
+    #[test]
+    fn what_is_only_called_like_pods_has_no_scopes() {
+        let mut full = quota(json!({"count/pods.example.com": "0"}), json!({"count/pods.example.com": "0"}));
+        full["spec"]["scopes"] = json!(["NotTerminating"]);
+        assert_eq!(create(Evaluator::new("example.com", "pods"), &json!({}), &full), Ok(String::new()));
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value],
         let open: Vec<&str> = open.into_iter().collect();
         return Err(Uncovered::Usage(format!("insufficient quota to consume: {}", open.join(","))));
     }
-    let has = |scope: &Value| scope::has(evaluator.plural, object, scope);
+    let has = |scope: &Value| scope::has(evaluator, object, scope);
     let bounded: Vec<Value> = quotas.iter().flat_map(scope::requirements).filter(has).collect();
     let is_open = |scope: &&Value| has(scope) && !bounded.iter().any(|bounded| bounded["scopeName"] == scope["scopeName"]);
     let open: Vec<String> = limited.iter().flat_map(|limited| &limited.match_scopes).filter(is_open).map(shown).collect();

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::usage::Evaluator;
 use crate::{
     kinds::pod::resources::qos_class,
     object::{Pointer, text},
@@ -16,16 +17,16 @@ pub(super) fn requirements(quota: &Value) -> Vec<Value> {
 }
 
 /// Whether an object has every scope of a quota. Objects that know no scopes fall under quotas without any.
-pub(super) fn matches(plural: &str, object: &Value, quota: &Value) -> bool {
-    requirements(quota).iter().all(|requirement| has(plural, object, requirement))
+pub(super) fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
+    requirements(quota).iter().all(|requirement| has(evaluator, object, requirement))
 }
 
 /// Whether an object has one scope.
-pub(super) fn has(plural: &str, object: &Value, requirement: &Value) -> bool {
+pub(super) fn has(evaluator: Evaluator<'_>, object: &Value, requirement: &Value) -> bool {
     let scope = requirement["scopeName"].as_str().unwrap_or_default();
-    match plural {
-        "pods" => pod_matches(scope, requirement, object),
-        "persistentvolumeclaims" => scope == "VolumeAttributesClass" && selects(requirement, &attributes_classes(object)),
+    match (evaluator.group, evaluator.plural) {
+        ("", "pods") => pod_matches(scope, requirement, object),
+        ("", "persistentvolumeclaims") => scope == "VolumeAttributesClass" && selects(requirement, &attributes_classes(object)),
         _ => false,
     }
 }

@@ -29,6 +29,10 @@ impl Plugin for CertificateRequester {
         "CertificateRequester"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         request.operation == Operation::Create && request.is(&CERTIFICATE_SIGNING_REQUESTS)
     }
@@ -65,6 +69,10 @@ pub struct CertificateContents;
 impl Plugin for CertificateContents {
     fn name(&self) -> &'static str {
         "CertificateContents"
+    }
+
+    fn is_mandatory(&self) -> bool {
+        true
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {

@@ -153,6 +153,12 @@ impl<'a> Request<'a> {
         if self.is_one_of_many { "" } else { self.name }
     }
 
+    /// The namespace as webhooks and policies hear it: a namespace is in itself.
+    #[must_use]
+    pub fn shown_namespace(&self) -> &str {
+        if self.resource.key == NAMESPACES { self.name } else { self.namespace }
+    }
+
     /// Whether the request is about an object of that resource, and not about a subresource.
     #[must_use]
     pub fn is(&self, key: &ResourceKey) -> bool {
@@ -225,6 +231,11 @@ pub trait Plugin: Send + Sync {
 
     /// Whether it is left out unless somebody names it.
     fn is_optional(&self) -> bool {
+        false
+    }
+
+    /// Whether it does what is no plugin's work in Kubernetes, so that no flag may name it.
+    fn is_mandatory(&self) -> bool {
         false
     }
 

@@ -29,6 +29,10 @@ impl Plugin for ResourceClaimStatus {
         "ResourceClaimStatus"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         request.operation == Operation::Update && request.is_part(&RESOURCE_CLAIMS, "status")
     }

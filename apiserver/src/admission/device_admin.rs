@@ -26,6 +26,10 @@ impl Plugin for DeviceAdminAccess {
         "DeviceAdminAccess"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         request.operation == Operation::Create && (request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES))
     }

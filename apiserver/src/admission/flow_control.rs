@@ -25,6 +25,10 @@ impl Plugin for MandatoryFlowControl {
         "MandatoryFlowControl"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         matches!(request.operation, Operation::Create | Operation::Update)
             && (request.is(&FLOW_SCHEMAS) || request.is(&PRIORITY_LEVEL_CONFIGURATIONS))

@@ -69,7 +69,6 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(optional::OwnerReferencesPermissionEnforcement),
         Box::new(storage::PersistentVolumeClaimResize),
         Box::new(runtime_class::RuntimeClass),
-        Box::new(certificates::CertificateRequester),
         Box::new(certificates::CertificateContents),
         Box::new(certificates::CertificateApproval),
         Box::new(certificates::CertificateSigning),
@@ -86,6 +85,8 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(claim_status::ResourceClaimStatus),
         Box::new(MutatingAdmissionPolicy::default()),
         Box::new(MutatingAdmissionWebhook::default()),
+        // After all who may change an object: none of them has a say in who has asked.
+        Box::new(certificates::CertificateRequester),
         Box::new(ValidatingAdmissionPolicy::default()),
         Box::new(ValidatingAdmissionWebhook::default()),
         // Quota comes last, so that nothing is charged that somebody else refuses.

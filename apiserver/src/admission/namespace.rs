@@ -5,7 +5,7 @@
 //! namespace may change otherwise as often as it likes.
 
 use async_trait::async_trait;
-use kontiki_api::{object::meta, resources::NAMESPACES, status::Status};
+use kontiki_api::{object::meta, registry::reviews::LOCAL_SUBJECT_ACCESS_REVIEWS, resources::NAMESPACES, status::Status};
 use serde_json::Value;
 
 use super::{Operation, Plugin, Request, lookup};
@@ -16,8 +16,6 @@ use crate::{
 
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
-/// Reviews are answered about any namespace, one that ends included.
-const REVIEWS: &str = "localsubjectaccessreviews";
 
 /// What the keys of ending namespaces begin with; their UID follows.
 const ENDING: &str = "/registry/kontiki.io/ending-namespaces/";
@@ -47,7 +45,8 @@ impl Plugin for NamespaceLifecycle {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
-            Operation::Create => request.resource.key.namespaced && request.resource.key.plural != REVIEWS,
+            // Reviews are answered about any namespace, one that ends included.
+            Operation::Create => request.resource.key.namespaced && !request.is(&LOCAL_SUBJECT_ACCESS_REVIEWS),
             Operation::Delete => request.is(&NAMESPACES),
             Operation::Update | Operation::Connect => false,
         }
@@ -172,5 +171,27 @@ mod tests {
         let (_, list) = testing::call(&other, &user, Method::GET, "/api/v1/configmaps", &Value::Null).await;
         let names: Vec<_> = list["items"].as_array().unwrap().iter().map(|map| &map["metadata"]["name"]).collect();
         assert_eq!(names, ["kept"]);
+    }
+
+    #[tokio::test]
+    async fn a_custom_resource_that_is_called_like_a_review_needs_its_namespace() {
+        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": "localsubjectaccessreviews.example.com"},
+            "spec": {
+                "group": "example.com", "scope": "Namespaced", "names": {"plural": "localsubjectaccessreviews", "kind": "Like"},
+                "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}],
+            },
+        });
+        let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+        let (code, body) = testing::call(&handle, &user, Method::POST, path, &definition).await;
+        assert_eq!(code, StatusCode::CREATED, "{body}");
+        let path = "/apis/example.com/v1/namespaces/nowhere/localsubjectaccessreviews";
+        let is_served = async || testing::call(&handle, &user, Method::GET, path, &Value::Null).await.0 == StatusCode::OK;
+        testing::eventually(async || is_served().await.then_some(())).await;
+        let object = json!({"apiVersion": "example.com/v1", "kind": "Like", "metadata": {"name": "a"}});
+        let (_, body) = testing::call(&handle, &user, Method::POST, path, &object).await;
+        assert_eq!(body["message"], "namespaces \"nowhere\" not found");
     }
 }

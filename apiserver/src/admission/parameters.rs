@@ -32,6 +32,10 @@ impl Plugin for ParameterGrants {
         "ParameterGrants"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         let kinds = [
             &VALIDATING_ADMISSION_POLICIES,

@@ -17,6 +17,10 @@ impl Plugin for RoleGrants {
         "RoleGrants"
     }
 
+    fn is_mandatory(&self) -> bool {
+        true
+    }
+
     fn handles(&self, request: &Request<'_>) -> bool {
         matches!(request.operation, Operation::Create | Operation::Update)
             && request.subresource.is_empty()

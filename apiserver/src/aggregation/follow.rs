@@ -141,7 +141,7 @@ async fn look(
         Ok(documents) => (Verdict::passed(), Some(documents)),
         Err(verdict) => (verdict, None),
     };
-    if let Err(error) = register::judge(&storage, &name, &verdict).await {
+    if let Err(error) = register::judge(&storage, &name, Some(&spec), &verdict).await {
         tracing::debug!(name, %error, "the condition of an APIService is not written");
     }
     Looked { name, spec, verdict, documents }
@@ -296,9 +296,35 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 
 #[cfg(test)]
 mod tests {
+    use http::Method;
     use serde_json::json;
 
     use super::*;
+    use crate::{auth::UserInfo, testing};
+
+    #[tokio::test]
+    async fn what_was_found_out_about_an_earlier_service_is_not_written() {
+        let (handle, user, name) = (testing::server().await, UserInfo::apiserver(), "v1.example.com");
+        let behind = |service: &str| {
+            json!({ "metadata": { "name": name }, "spec": {
+                "group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+                "service": { "namespace": "default", "name": service, "port": 443 }, "insecureSkipTLSVerify": true,
+            } })
+        };
+        let (all, own) = (API_SERVICES.path("", ""), API_SERVICES.path("", name));
+        let (code, body) = testing::call(&handle, &user, Method::POST, &all, &behind("new")).await;
+        assert_eq!(code, 201, "{body}");
+        let said = async || {
+            let (_, found) = testing::call(&handle, &user, Method::GET, &own, &Value::Null).await;
+            found["status"]["conditions"][0]["message"].clone()
+        };
+        let before = testing::eventually(async || Some(said().await).filter(Value::is_string)).await;
+        let earlier = behind("old");
+        let target = Target::of_api_service(&earlier).unwrap().unwrap();
+        let (storage, spec) = (handle.server().storage.clone(), earlier["spec"].clone());
+        look(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
+        assert_eq!(said().await, before);
+    }
 
     #[test]
     fn who_is_let_through_finds_in_discovery_what_is_served() {

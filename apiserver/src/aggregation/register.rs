@@ -149,7 +149,7 @@ async fn act(handle: &Handle, action: Action) -> bool {
             let change = |object: &mut Value| object["spec"] = spec.clone();
             return settled(write(storage, &name, change).await);
         }
-        Action::Affirm(name) => return settled(judge(storage, &name, &Verdict::local()).await),
+        Action::Affirm(name) => return settled(judge(storage, &name, None, &Verdict::local()).await),
     };
     let request = Request::builder().method(method).uri(API_SERVICES.path("", &name)).header("content-type", "application/json");
     let Ok(request) = request.body(Bytes::from(body)) else { return true };
@@ -161,11 +161,17 @@ fn settled(written: Result<(), Status>) -> bool {
     written.err().is_none_or(|status| status.code == 404)
 }
 
-/// Writes what was found out about a server into its APIService; nothing where it says so already.
-pub(super) async fn judge(storage: &Storage, name: &str, verdict: &Verdict) -> Result<(), Status> {
+/// Writes what was found out about a server into its APIService; nothing where it says so already, or has another specification
+/// by now than the one that was `asked` about.
+pub(super) async fn judge(storage: &Storage, name: &str, asked: Option<&Value>, verdict: &Verdict) -> Result<(), Status> {
     let now = Timestamp::now();
     let status = if verdict.is_available { "True" } else { "False" };
-    write(storage, name, |object| set_condition(object, "Available", status, verdict.reason, &verdict.message, now)).await
+    let change = |object: &mut Value| {
+        if asked.is_none_or(|spec| *spec == object["spec"]) {
+            set_condition(object, "Available", status, verdict.reason, &verdict.message, now);
+        }
+    };
+    write(storage, name, change).await
 }
 
 async fn write(storage: &Storage, name: &str, change: impl Fn(&mut Value)) -> Result<(), Status> {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     admission::{Plugin, Request},
     service::ApiServer,
-    webhook::{Concerns, authorizer::Rights, conditions, from_version, in_version, matching, namespace_of, refuse_another_kind},
+    webhook::{Concerns, authorizer::Rights, conditions, from_version, in_version, keep_kind, matching, namespace_of},
 };
 
 /// What an object says of its kind.
@@ -147,12 +147,7 @@ async fn apply(
         Ok(None) => return Ok(None),
         Err(error) => return Err(denied(request, bound, &error)),
     };
-    for field in TYPE {
-        if let Some(own) = seen.get(field).filter(|_| made[field].is_null()) {
-            made[field] = own.clone();
-        }
-    }
-    refuse_another_kind(&made, &seen)?;
+    keep_kind(&mut made, &seen)?;
     refuse_unknown_fields(bound.matched, &made, &seen)?;
     let made = from_version(server, own, bound.matched, made).await?;
     let changed = made != *object;

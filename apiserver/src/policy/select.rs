@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kontiki_api::{
     object::meta,
     registry::{self, Resource},
-    resources::{NAMESPACES, ResourceKey},
+    resources::ResourceKey,
     selector::LabelSelector,
 };
 use serde_json::Value;
@@ -109,8 +109,7 @@ fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Req
         format!("failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
     })?;
     let binding_fails = |why: &str| Err(format!("failed to configure binding: {why}"));
-    // A namespace is in itself.
-    let asked = if request.resource.key == NAMESPACES { request.name } else { request.namespace };
+    let asked = request.shown_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
         (false, own) if own.is_empty() => own,
         (false, _) => return binding_fails("paramRef.namespace must not be provided for a cluster-scoped `paramKind`"),

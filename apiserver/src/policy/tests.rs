@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{Method, Request};
 use serde_json::{Value, json};
 
 use crate::{
+    auth::UserInfo,
     authorization::{
         authorities::{Authorities, Authority},
         webhook,
@@ -242,4 +244,64 @@ async fn what_only_an_authorization_webhook_allows_counts_in_expressions() {
         let answer = post(&handle, MAPS, &map(name, json!({}), json!({}))).await;
         assert_eq!(answer.code, expected, "{name}: {}", answer.json());
     }
+}
+
+#[tokio::test]
+async fn no_policy_changes_who_has_asked_for_a_certificate() {
+    let handle = testing::server().await;
+    let rule = json!({ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["*"] });
+    let expression = "[JSONPatch{op: 'add', path: '/spec/username', value: 'system:node:a'}]";
+    let spec = json!({
+        "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "reinvocationPolicy": "IfNeeded",
+        "mutations": [{ "patchType": "JSONPatch", "jsonPatch": { "expression": expression } }],
+    });
+    configure(&handle, &format!("{POLICIES}/mutatingadmissionpolicies"), &policy(spec)).await;
+    configure(&handle, &format!("{POLICIES}/mutatingadmissionpolicybindings"), &binding(Value::Null, json!({}))).await;
+    let key = rcgen::KeyPair::generate().unwrap();
+    let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+    let spec = json!({ "request": BASE64_STANDARD.encode(pem), "signerName": "example.com/a", "usages": ["client auth"] });
+    let asked = json!({ "metadata": { "name": "a" }, "spec": spec });
+    let made = post(&handle, "/apis/certificates.k8s.io/v1/certificatesigningrequests", &asked).await.json();
+    assert_eq!(made["spec"]["username"], json!(UserInfo::apiserver().name), "{made}");
+}
+
+#[tokio::test]
+async fn rights_in_a_namespace_count_in_expressions_about_that_namespace() {
+    const GROUP: &str = "rbac.authorization.k8s.io";
+    let handle = testing::server().await;
+    let roles = format!("/apis/{GROUP}/v1/namespaces/default");
+    let rule = json!({ "apiGroups": [""], "resources": ["namespaces"], "verbs": ["patch"] });
+    configure(&handle, &format!("{roles}/roles"), &json!({ "metadata": { "name": "r" }, "rules": [rule] })).await;
+    let granted = json!({
+        "metadata": { "name": "r" }, "roleRef": { "apiGroup": GROUP, "kind": "Role", "name": "r" },
+        "subjects": [{ "apiGroup": GROUP, "kind": "User", "name": "jane" }],
+    });
+    configure(&handle, &format!("{roles}/rolebindings"), &granted).await;
+    let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["namespaces"] });
+    let validations = json!([{ "expression": "authorizer.requestResource.check('patch').allowed()" }]);
+    let spec = json!({ "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "validations": validations });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
+    let binding = binding(Value::Null, json!({ "validationActions": ["Deny"] }));
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+    let (jane, labels) = (UserInfo::authenticated("jane", [""; 0]), json!({ "metadata": { "labels": { "a": "b" } } }));
+    let (code, body) = testing::eventually(async || {
+        let answer = testing::call(&handle, &jane, Method::PATCH, "/api/v1/namespaces/default", &labels).await;
+        (answer.0 != 403).then_some(answer)
+    })
+    .await;
+    assert_eq!(code, 200, "{body}");
+}
+
+#[tokio::test]
+async fn no_selector_of_objects_selects_a_connection() {
+    let handle = testing::server().await;
+    let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CONNECT"], "resources": ["pods/proxy"] });
+    let selector = json!({ "matchExpressions": [{ "key": "spared", "operator": "DoesNotExist" }] });
+    let constraints = json!({ "resourceRules": [rule], "objectSelector": selector });
+    let spec = json!({ "paramKind": null, "matchConstraints": constraints, "validations": [{ "expression": "false" }] });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
+    let binding = binding(Value::Null, json!({ "validationActions": ["Deny"] }));
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+    let answer = testing::send(&handle, Method::GET, "/api/v1/namespaces/default/pods/a/proxy/x", &[], String::new()).await;
+    assert_eq!(answer.code, 404, "it is admitted, and there is no such pod: {}", answer.json());
 }

@@ -129,7 +129,7 @@ impl Check {
             group: request.resource.key.group.to_owned(),
             resource: request.resource.key.plural.to_owned(),
             subresource: request.subresource.to_owned(),
-            namespace: request.namespace.to_owned(),
+            namespace: request.shown_namespace().to_owned(),
             name: request.shown_name().to_owned(),
             step: Step::Resource,
             ..self

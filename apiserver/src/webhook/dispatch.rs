@@ -213,11 +213,19 @@ impl<'a> Dispatch<'a> {
                 if webhook.ignores_failures() {
                     tracing::warn!(configuration, error, "a webhook is left out, as its policy says");
                     place.failed_open(self.request, webhook.name());
-                    return Ok(());
+                    return self.still_in_time();
                 }
                 Err(Status::internal_error(error))
             }
         }
+    }
+
+    /// A client says itself how long its request may take: by leaving a webhook no time it must not get past it.
+    fn still_in_time(&self) -> Result<(), Status> {
+        if self.request.until.is_some_and(|until| until <= tokio::time::Instant::now()) {
+            return Err(Status::timeout("request did not complete within requested timeout", 0));
+        }
+        Ok(())
     }
 
     /// Asks one mutating webhook, if it has a say; whether it has changed the object.
@@ -248,7 +256,7 @@ impl<'a> Dispatch<'a> {
                 format!("admission webhook {name:?} attempted to modify the object, which is not supported for this operation");
             return Err(Status::internal_error(message));
         }
-        let patched = match patch::json_patch(&seen, &answer.patch) {
+        let mut patched = match patch::json_patch(&seen, &answer.patch) {
             Ok(patched) => patched,
             Err(JsonPatchError::Unreadable(why)) => {
                 let failure = Failure::Calling(format!("received undecodable patch in webhook response: {why}"));
@@ -256,7 +264,7 @@ impl<'a> Dispatch<'a> {
             }
             Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => return Err(Status::internal_error(why)),
         };
-        refuse_another_kind(&patched, &seen)?;
+        keep_kind(&mut patched, &seen)?;
         let mut patched = from_version(self.server, own, matched, patched).await?;
         if let Err(error) = managed::keep_readable(&mut patched, object) {
             self.request.warn(format!(".metadata.managedFields was in an invalid state after admission; this could be caused by an outdated mutating admission controller; please fix your requests: {error}"));
@@ -268,9 +276,17 @@ impl<'a> Dispatch<'a> {
     }
 }
 
-/// An object stays what it is, whatever a webhook makes of it.
-pub fn refuse_another_kind(patched: &Value, seen: &Value) -> Result<(), Status> {
-    if ["apiVersion", "kind"].iter().all(|field| patched.get(field).is_none_or(|made| *made == seen[field])) {
+/// An object stays what it is, whatever a webhook makes of it: it gets back a kind that it has lost, and another is refused.
+pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
+    const TYPE: [&str; 2] = ["apiVersion", "kind"];
+    for field in TYPE {
+        let is_lost = patched.is_object() && (patched[field].is_null() || patched[field] == "");
+        if let Some(own) = seen.get(field).filter(|_| is_lost) {
+            patched[field] = own.clone();
+        }
+    }
+    let patched = &*patched;
+    if TYPE.into_iter().all(|field| patched[field] == seen[field]) {
         return Ok(());
     }
     let part = |object: &Value, field: &str| object[field].as_str().unwrap_or_default().to_owned();

@@ -10,7 +10,11 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use crate::{admission::Request, cache::CachedObject, service::ApiServer};
+use crate::{
+    admission::{Operation, Request},
+    cache::CachedObject,
+    service::ApiServer,
+};
 
 /// A request with what else decides who has a say in it. Nothing is copied or decoded for that.
 pub struct Matcher<'a> {
@@ -55,7 +59,12 @@ impl<'a> Matcher<'a> {
     /// Whether the `namespaceSelector` and the `objectSelector` of a webhook or of `MatchResources` match.
     #[must_use]
     pub fn is_selected_by(&self, owner: &Value, object: &Value, old: &Value) -> bool {
-        self.namespace_matches(&owner["namespaceSelector"], object, old) && object_matches(&owner["objectSelector"], object, old)
+        let selector = &owner["objectSelector"];
+        // What a connection asks for cannot have labels, so it does not lack one either.
+        if self.request.operation == Operation::Connect && !LabelSelector::from_value(selector).is_empty() {
+            return false;
+        }
+        self.namespace_matches(&owner["namespaceSelector"], object, old) && object_matches(selector, object, old)
     }
 
     /// Objects outside of namespaces always match, a namespace by its own labels.
@@ -178,7 +187,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{admission::Operation, auth::UserInfo, testing};
+    use crate::{auth::UserInfo, testing};
 
     #[tokio::test]
     async fn rules_of_another_version_match_unless_they_are_to_be_exact_and_names_narrow_them() {

@@ -15,5 +15,5 @@ mod review;
 mod tests;
 
 pub use concerns::Concerns;
-pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, refuse_another_kind};
+pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, keep_kind};
 pub use matching::namespace_of;

@@ -1,7 +1,7 @@
 //! `AdmissionReview`: what a webhook is asked, and what its answer means.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kontiki_api::{registry::Resource, resources::NAMESPACES, status::Status};
+use kontiki_api::{registry::Resource, status::Status};
 use serde_json::{Value, json};
 
 use crate::{admission::Request, auth::UserInfo};
@@ -72,9 +72,7 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
         "dryRun": request.dry_run,
         "options": request.options(),
     });
-    // A namespace is in itself.
-    let namespace = if request.resource.key == NAMESPACES { request.name } else { request.namespace };
-    for (field, text) in [("name", request.shown_name()), ("namespace", namespace)] {
+    for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())] {
         if !text.is_empty() {
             asked[field] = json!(text);
         }

@@ -73,6 +73,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
             let patch = match metadata["labels"]["do"].as_str() {
                 Some("move") => json!([{ "op": "replace", "path": "/metadata/namespace", "value": "kube-system" }]),
                 Some("turn") => json!([{ "op": "replace", "path": "/kind", "value": "Secret" }]),
+                Some("lose") => json!([{ "op": "remove", "path": "/kind" }, { "op": "add", "path": "/dota", "value": 1 }]),
                 Some("miss") => json!([{ "op": "add", "path": "/metadata/annotations/a", "value": "b" }]),
                 _ => json!([{ "op": "add", "path": "/data/seen", "value": seen.count().to_string() }]),
             };
@@ -271,6 +272,15 @@ async fn a_new_object_is_shown_without_what_the_server_decides_and_stays_what_an
 }
 
 #[tokio::test]
+async fn what_loses_its_kind_by_a_webhook_is_of_that_kind_all_the_same() {
+    let (handle, server) = (testing::server().await, Extension::start(&["localhost"], None, webhook).await);
+    let hooks = [hook("seen.example.com", server.client_config("/seen"), json!({}))];
+    configure(&handle, "MutatingWebhookConfiguration", &hooks).await;
+    let (code, made) = ask(&handle, Method::POST, MAPS, &map("a", json!({ "hook": "seen", "do": "lose" }))).await;
+    assert_eq!((code, &made["kind"], &made["dota"]), (201, &json!("ConfigMap"), &Value::Null), "{made}");
+}
+
+#[tokio::test]
 async fn what_a_webhook_adds_is_completed_like_the_rest() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
@@ -388,6 +398,20 @@ async fn a_webhook_hears_how_much_time_its_request_has_left() {
     for (parameter, expected) in [("", 400), ("?timeout=9s", 201)] {
         let asked = ask(&handle, Method::POST, &format!("{MAPS}{parameter}"), &map("a", json!({ "hook": "hurry" }))).await;
         assert_eq!(asked.0, expected, "{}", asked.1);
+    }
+}
+
+#[tokio::test]
+async fn nobody_gets_past_a_webhook_by_leaving_it_no_time() {
+    let server = Extension::start(&["localhost"], None, webhook).await;
+    for kind in ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"] {
+        let handle = testing::server().await;
+        let hooks = [hook("silent.example.com", server.client_config("/silent"), json!({ "failurePolicy": "Ignore" }))];
+        configure(&handle, kind, &hooks).await;
+        let hurried = format!("{MAPS}?timeout=50ms");
+        let (code, body) = ask(&handle, Method::POST, &hurried, &map("a", json!({ "hook": "silent" }))).await;
+        assert_eq!(code, 504, "{kind}: {body}");
+        assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.0, 404, "{kind}");
     }
 }
 

@@ -112,6 +112,7 @@ fn what_cannot_be_honoured_is_refused_with_a_sentence() {
         ("--authorization-mode=RBAC,RBAC", "has mode specified more than once"),
         ("--authorization-config=/none", "--authorization-config can not be specified when --authorization-mode"),
         ("--enable-admission-plugins=ImagePolicyWebhook", "there is no plugin \"ImagePolicyWebhook\""),
+        ("--disable-admission-plugins=RoleGrants", "there is no plugin \"RoleGrants\""),
         ("--admission-control-config-file=/none", "--admission-control-config-file /none: No such file"),
         ("--service-cluster-ip-range=10.0.0.0/24,10.1.0.0/24", "must be of different IP family"),
         ("--service-node-port-range=none", "is not a valid port range"),
