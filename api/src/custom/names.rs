@@ -33,19 +33,17 @@ impl Taken {
 /// The names that are accepted, and what is wrong with the others: a reason and a message.
 fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<(&'static str, String)>) {
     let mut names = accepted.clone();
-    let mut problem = None;
     let in_use = |name: &str| format!("{name:?} is already in use");
-    let mut one = |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
+    let one = |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
         if requested != accepted && taken.contains(requested) {
-            problem = Some((reason, in_use(requested)));
-        } else {
-            requested.clone_into(accepted);
+            return Some((reason, in_use(requested)));
         }
+        requested.clone_into(accepted);
+        None
     };
-    one(&requested.plural, &mut names.plural, &taken.resources, "PluralConflict");
-    one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict");
-    one(&requested.kind, &mut names.kind, &taken.kinds, "KindConflict");
-    one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict");
+    // Of several conflicts the last is told.
+    let mut problem = one(&requested.plural, &mut names.plural, &taken.resources, "PluralConflict");
+    problem = one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict").or(problem);
     let conflicts: Vec<String> = requested
         .short_names
         .iter()
@@ -57,6 +55,8 @@ fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<
         [one] => problem = Some(("ShortNamesConflict", one.clone())),
         many => problem = Some(("ShortNamesConflict", format!("[{}]", many.join(", ")))),
     }
+    problem = one(&requested.kind, &mut names.kind, &taken.kinds, "KindConflict").or(problem);
+    problem = one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict").or(problem);
     names.categories.clone_from(&requested.categories);
     (names, problem)
 }
@@ -150,5 +150,13 @@ mod tests {
         let established = reconcile(&definition(), &Taken::default(), now);
         let later = reconcile(&established, &taken, now);
         assert_eq!(later["status"]["conditions"][1]["status"], "True", "accepted names are not taken back");
+    }
+
+    #[test]
+    fn a_kind_that_is_taken_is_told_rather_than_a_short_name() {
+        let mut taken = Taken::default();
+        taken.add(&Names { kind: "Foo".into(), short_names: vec!["fo".into()], ..Names::default() });
+        let next = reconcile(&definition(), &taken, Timestamp::UNIX_EPOCH);
+        assert_eq!(next["status"]["conditions"][0]["reason"], "KindConflict");
     }
 }

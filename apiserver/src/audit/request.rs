@@ -3,8 +3,10 @@
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
-use http_body_util::BodyExt;
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use jiff::Timestamp;
 use kontiki_api::{protobuf, status::Status};
 use serde_json::Value;
@@ -113,15 +115,48 @@ pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<B
         entry.answered(head.status, None);
         return Response::from_parts(head, body);
     }
-    // An answer that breaks off breaks off here.
-    let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-    let is_long = bytes.len() > BODY_BYTES_MAX;
-    if is_long {
-        entry.truncated();
-    }
-    let recorded = if is_long { None } else { read(&head.headers, &bytes) };
+    let (seen, body) = look_ahead(body).await;
+    let recorded = match seen {
+        Seen::Whole(bytes) => read(&head.headers, &bytes),
+        Seen::TooLong => {
+            entry.truncated();
+            None
+        }
+        Seen::BrokenOff => None,
+    };
     entry.answered(head.status, recorded);
-    Response::from_parts(head, response::full(bytes))
+    Response::from_parts(head, body)
+}
+
+/// What the log sees of an answer's body.
+#[derive(Debug, PartialEq, Eq)]
+enum Seen {
+    Whole(Bytes),
+    TooLong,
+    BrokenOff,
+}
+
+/// Reads no more of a body than could be recorded; and the body as it would have come, to its end or to where it breaks off.
+async fn look_ahead(mut body: Body) -> (Seen, Body) {
+    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        return (Seen::TooLong, body);
+    }
+    let mut begun = Vec::new();
+    while begun.len() <= BODY_BYTES_MAX {
+        match body.frame().await {
+            Some(Ok(frame)) => begun.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Err(error)) => {
+                let frames = stream::iter([Ok(Frame::data(Bytes::from(begun))), Err(error)]);
+                return (Seen::BrokenOff, StreamBody::new(frames).boxed_unsync());
+            }
+            None => {
+                let whole = Bytes::from(begun);
+                return (Seen::Whole(whole.clone()), response::full(whole));
+            }
+        }
+    }
+    let frames = stream::iter([Ok(Frame::data(Bytes::from(begun)))]).chain(BodyStream::new(body));
+    (Seen::TooLong, StreamBody::new(frames).boxed_unsync())
 }
 
 /// The body of an answer, whatever it is written in.
@@ -133,5 +168,33 @@ fn read(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
         serde_norway::from_slice(body).ok()
     } else {
         serde_json::from_slice(body).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::response::BodyError;
+
+    #[tokio::test]
+    async fn an_answer_that_breaks_off_does_so_for_the_client_too() {
+        let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"{"))), Err(BodyError::from("gone"))]);
+        let (seen, mut body) = look_ahead(StreamBody::new(frames).boxed_unsync()).await;
+        assert_eq!(seen, Seen::BrokenOff);
+        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "{");
+        assert_eq!(body.frame().await.unwrap().unwrap_err().to_string(), "gone");
+    }
+
+    #[tokio::test]
+    async fn a_long_answer_is_passed_on_whole_and_before_it_has_ended() {
+        let pieces = || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
+        let (seen, _) = look_ahead(response::stream(pieces().chain(stream::pending()))).now_or_never().unwrap();
+        assert_eq!(seen, Seen::TooLong);
+        let (_, body) = look_ahead(response::stream(pieces())).await;
+        let sent: Vec<Bytes> = pieces().collect().await;
+        assert_eq!(BodyExt::collect(body).await.unwrap().to_bytes(), sent.concat());
     }
 }

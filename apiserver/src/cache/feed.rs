@@ -16,7 +16,7 @@ use super::{
     news::{Followers, News},
     object::{ReadError, decode_object},
     pages,
-    resource::ResourceCache,
+    resource::{ResourceCache, Update},
 };
 use crate::{custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys};
 
@@ -101,10 +101,11 @@ impl Caches {
         let table = self.custom.rebuild(definitions);
         let wanted = table.by_prefix();
         self.by_prefix.write().retain(|prefix, cache| {
-            let is_served = |resource: &Resource| resource.strategy.custom().is_some();
+            // A definition may have gone and come back with another scope since the last look.
+            let sort_of = |resource: &Resource| (resource.strategy.custom().is_some(), resource.key.namespaced);
             let is_built_in = registry::of(&cache.resource.key).is_some_and(|known| known.prefix == *prefix);
             let wanted = wanted.get(prefix.as_str());
-            let kept = is_built_in || wanted.is_some_and(|wanted| is_served(wanted) == is_served(cache.resource));
+            let kept = is_built_in || wanted.is_some_and(|wanted| sort_of(wanted) == sort_of(cache.resource));
             if !kept {
                 cache.close();
             }
@@ -123,16 +124,24 @@ impl Caches {
         Ok(())
     }
 
-    fn put(&self, pair: &mvccpb::KeyValue) {
-        let Ok(key) = std::str::from_utf8(&pair.key) else { return };
-        let Some(cache) = self.cache_of_key(key) else { return };
+    /// What an event of the store means to which cache.
+    fn update_of<'a>(&self, event: &'a mvccpb::Event) -> Option<(Arc<ResourceCache>, Update<'a>)> {
+        let pair = event.kv.as_ref()?;
+        let key = std::str::from_utf8(&pair.key).ok()?;
+        let cache = self.cache_of_key(key)?;
+        if event.r#type != mvccpb::event::EventType::Put as i32 {
+            return Some((cache, Update::Delete(key)));
+        }
         match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
-            Ok(object) => cache.put(object),
+            Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
             Err(ReadError::Sealed(why)) => {
                 tracing::error!(key, why, "a stored object cannot be decrypted");
-                cache.put_unreadable(key, why, pair.mod_revision);
+                Some((cache, Update::Unreadable(key, why)))
             }
-            Err(ReadError::Malformed(error)) => tracing::error!(key, %error, "a stored object cannot be read; it is left out"),
+            Err(ReadError::Malformed(error)) => {
+                tracing::error!(key, %error, "a stored object cannot be read; it is left out");
+                None
+            }
         }
     }
 
@@ -189,16 +198,30 @@ impl Caches {
         Ok(request.revision)
     }
 
-    fn apply(&self, event: &mvccpb::Event) {
-        let Some(pair) = &event.kv else { return };
-        if event.r#type == mvccpb::event::EventType::Put as i32 {
-            self.put(pair);
-        } else if let Ok(key) = std::str::from_utf8(&pair.key)
-            && let Some(cache) = self.cache_of_key(key)
-        {
-            cache.delete(key, pair.mod_revision);
+    /// Takes in the events of one revision: each cache all of its own at once.
+    fn apply(&self, events: &[mvccpb::Event]) {
+        let revision = events.first().map_or(0, revision_of);
+        if let [event] = events {
+            if let Some((cache, update)) = self.update_of(event) {
+                cache.apply(revision, [update]);
+            }
+            return;
+        }
+        let mut updates: Vec<_> = events.iter().filter_map(|event| self.update_of(event)).collect();
+        while let Some(cache) = updates.first().map(|(cache, _)| Arc::clone(cache)) {
+            let (own, others): (Vec<_>, Vec<_>) = updates.into_iter().partition(|(of, _)| Arc::ptr_eq(of, &cache));
+            cache.apply(revision, own.into_iter().map(|(_, update)| update));
+            updates = others;
         }
     }
+}
+
+fn revision_of(event: &mvccpb::Event) -> i64 {
+    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+}
+
+fn are_of_one_revision(one: &mvccpb::Event, other: &mvccpb::Event) -> bool {
+    revision_of(one) == revision_of(other)
 }
 
 /// Makes the caches and begins to feed them from the store.
@@ -273,11 +296,13 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             caches.revision.send_replace(0);
             return Ok(());
         }
-        for event in &response.events {
-            if let Some(pair) = &event.kv {
-                caches.encryption.unlock(&pair.value).await;
+        for events in response.events.chunk_by(are_of_one_revision) {
+            for event in events {
+                if let Some(pair) = &event.kv {
+                    caches.encryption.unlock(&pair.value).await;
+                }
             }
-            caches.apply(event);
+            caches.apply(events);
         }
         let reached = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|pair| pair.mod_revision).max();
         // An answer without events is progress: everything up to its revision was sent.

@@ -112,6 +112,14 @@ impl Queue {
         positions.drain(..count).collect()
     }
 
+    /// Takes the next position, if `wanted` makes something of it.
+    pub(super) fn take_if<T>(&self, wanted: impl FnOnce(u64) -> Option<T>) -> Option<T> {
+        let mut positions = self.positions.lock();
+        let taken = wanted(*positions.front()?)?;
+        positions.pop_front();
+        Some(taken)
+    }
+
     pub(super) async fn filled(&self) {
         self.filled.notified().await;
     }

@@ -62,6 +62,16 @@ impl Event {
     }
 }
 
+/// What the store says of one key.
+pub(super) enum Update<'a> {
+    /// It has this object.
+    Put(Arc<CachedObject>),
+    /// What it has cannot be decrypted, and why.
+    Unreadable(&'a str, String),
+    /// It is gone.
+    Delete(&'a str),
+}
+
 /// Why events cannot be had from the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WindowError {
@@ -125,7 +135,8 @@ impl Subscription {
         self.cache.interests.company(&self.interest)
     }
 
-    /// Up to `limit` events of interest, in order.
+    /// Up to `limit` events of interest, in order, and the rest of the last one's revision: whoever has to go on from the
+    /// store's history begins with the next.
     ///
     /// # Errors
     /// Some have left the window before they were taken.
@@ -139,7 +150,12 @@ impl Subscription {
             let index = usize::try_from(position.checked_sub(state.first)?).ok()?;
             state.events.get(index).cloned()
         };
-        positions.into_iter().map(event).collect::<Option<_>>().ok_or(WindowError::TooOld)
+        let mut events = positions.into_iter().map(event).collect::<Option<Vec<_>>>().ok_or(WindowError::TooOld)?;
+        let last = events.last().map_or(0, |last| last.revision);
+        while let Some(next) = self.queue.take_if(|position| event(position).filter(|next| next.revision == last)) {
+            events.push(next);
+        }
+        Ok(events)
     }
 }
 
@@ -199,15 +215,6 @@ impl ResourceCache {
         self.interests.lose();
     }
 
-    /// An object has become one that cannot be decrypted. What it was before is not shown either, and no event can tell
-    /// of it: watches go to the store's history, and end there.
-    pub(super) fn put_unreadable(&self, key: &str, why: String, revision: i64) {
-        let mut state = self.state.write();
-        state.objects.remove(key);
-        state.unreadable.insert(key.into(), why);
-        self.lose_window(&mut state, revision);
-    }
-
     /// Why an object cannot be decrypted; `None` for all others.
     #[must_use]
     pub fn unreadable(&self, key: &str) -> Option<String> {
@@ -222,20 +229,30 @@ impl ResourceCache {
         key.starts_with(prefix).then(|| (Arc::clone(key), why.clone()))
     }
 
-    pub(super) fn put(&self, object: CachedObject) {
-        let object = Arc::new(object);
+    /// Takes in all of one revision at once: who saw a part of it would watch from behind it, and never hear the rest.
+    pub(super) fn apply<'a>(&self, revision: i64, updates: impl IntoIterator<Item = Update<'a>>) {
         let mut state = self.state.write();
-        state.unreadable.remove(&object.key);
-        let before = state.objects.insert(&object);
-        let revision = object.revision;
-        self.push(&mut state, Event { revision, change: Change::Put(object, before) });
-    }
-
-    pub(super) fn delete(&self, key: &str, revision: i64) {
-        let mut state = self.state.write();
-        state.unreadable.remove(key);
-        if let Some(before) = state.objects.remove(key) {
-            self.push(&mut state, Event { revision, change: Change::Delete(before) });
+        for update in updates {
+            match update {
+                Update::Put(object) => {
+                    state.unreadable.remove(&object.key);
+                    let before = state.objects.insert(&object);
+                    self.push(&mut state, Event { revision, change: Change::Put(object, before) });
+                }
+                // What it was before is not shown either, and no event can tell of it: watches go to the store's history, and
+                // end there.
+                Update::Unreadable(key, why) => {
+                    state.objects.remove(key);
+                    state.unreadable.insert(key.into(), why);
+                    self.lose_window(&mut state, revision);
+                }
+                Update::Delete(key) => {
+                    state.unreadable.remove(key);
+                    if let Some(before) = state.objects.remove(key) {
+                        self.push(&mut state, Event { revision, change: Change::Delete(before) });
+                    }
+                }
+            }
         }
     }
 

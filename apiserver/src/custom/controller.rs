@@ -177,6 +177,10 @@ async fn write(
     change: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(), Status> {
     let change = |current: Value| {
+        // Nothing that was decided holds for one that was made anew.
+        if meta::uid(&current) != meta::uid(definition) {
+            return Err(Status::not_found(resource.key.group, resource.key.plural, meta::name(definition)));
+        }
         let Some(mut next) = change(&current) else { return Ok(Outcome::Remove(current, Guard::default())) };
         ownership::updated(resource, Part::Status, &current, &mut next, MANAGER, now);
         Ok(Outcome::Store(next, Guard::default()))
@@ -185,11 +189,11 @@ async fn write(
 }
 
 /// Deletes the objects of a definition that is going, then lets it go; whether it is gone.
-async fn finish(handle: &Handle, resource: &'static Resource, definition: &Value) -> Result<bool, Status> {
+pub(super) async fn finish(handle: &Handle, resource: &'static Resource, definition: &Value) -> Result<bool, Status> {
     if !meta::finalizers(definition).any(|name| name == CLEANUP_FINALIZER) {
         return Ok(true);
     }
-    let deleted = delete_objects(&handle.server().storage, meta::name(definition)).await;
+    let deleted = delete_objects(&handle.server().storage, resource, definition).await;
     let now = Timestamp::now();
     let is_done = matches!(deleted, Ok(true));
     let (status, reason, message) = match &deleted {

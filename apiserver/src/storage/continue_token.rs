@@ -66,7 +66,7 @@ pub fn decode(text: &str, prefix: &str) -> Result<Token, Status> {
     if start.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(refuse(start));
     }
-    Ok(Token { start: format!("{prefix}{start}"), revision: (wire.revision != NOW).then_some(wire.revision) })
+    Ok(Token { start: format!("{prefix}{start}"), revision: (wire.revision > 0).then_some(wire.revision) })
 }
 
 #[cfg(test)]
@@ -99,5 +99,10 @@ mod tests {
         for text in ["", "%", "e30", "bm8", &"a".repeat(5000)] {
             assert_eq!(decode(text, PREFIX).unwrap_err().code, 400);
         }
+    }
+
+    #[test]
+    fn every_revision_below_zero_stands_for_now() {
+        assert_eq!(decode(&encode(PREFIX, "x", Some(-5)), PREFIX).unwrap().revision, None);
     }
 }

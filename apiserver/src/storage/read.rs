@@ -254,7 +254,8 @@ impl Storage {
             };
             let answer = match timed("list", resource, self.kv.range(request)).await {
                 Ok(answer) => answer,
-                Err(error) => return Err(history_failure(&error, options, prefix, &from)),
+                // What was gathered for this page is not sent, so the list goes on where the page began.
+                Err(error) => return Err(history_failure(&error, options, prefix, start)),
             };
             let read = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);
             for pair in &answer.kvs {

@@ -7,6 +7,16 @@ use kontiki_api::{
     selector::{FieldSelector, LabelSelector},
 };
 
+impl ResourceCache {
+    pub(crate) fn put(&self, object: CachedObject) {
+        self.apply(object.revision, [Update::Put(Arc::new(object))]);
+    }
+
+    pub(crate) fn delete(&self, key: &str, revision: i64) {
+        self.apply(revision, [Update::Delete(key)]);
+    }
+}
+
 fn cache() -> ResourceCache {
     ResourceCache::new(registry::find("", "v1", "configmaps").unwrap(), "/registry/configmaps/".into())
 }
@@ -137,4 +147,15 @@ fn who_watched_before_the_cache_began_anew_is_told_so() {
     cache.reset(Vec::new(), BTreeMap::new(), 9);
     put(&cache, "x", 10);
     assert_eq!(watcher.take(10).unwrap_err(), WindowError::TooOld);
+}
+
+#[test]
+fn who_falls_out_of_the_window_has_all_of_the_last_revision_that_it_has_heard_of() {
+    let cache = Arc::new(cache());
+    let slow = cache.subscribe(Interest::Everything, 0).unwrap();
+    for (name, revision) in [("x", 5), ("y", 5), ("z", 5), ("x", 6)] {
+        put(&cache, name, revision);
+    }
+    assert_eq!(slow.take(2).unwrap().iter().map(|event| event.revision).collect::<Vec<_>>(), [5, 5, 5]);
+    assert_eq!(taken(&slow), [6]);
 }

@@ -106,3 +106,53 @@ async fn tables_show_objects_and_columns_as_they_are_now() {
     assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({ "spec": columns })).await.0, 200);
     assert_eq!(cells().await, json!(["a", "red"]));
 }
+
+#[tokio::test]
+async fn who_is_late_with_a_definition_that_went_leaves_the_objects_of_the_next_one_alone() {
+    let handle = established().await;
+    let mut earlier = ask(&handle, Method::GET, DEFINITION, Value::Null).await.1;
+    earlier["metadata"]["uid"] = json!("earlier");
+    earlier["metadata"]["deletionTimestamp"] = json!("2020-01-01T00:00:00Z");
+    earlier["metadata"]["finalizers"] = json!([kontiki_api::custom::definition::CLEANUP_FINALIZER]);
+    assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
+    let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
+    let finished = crate::custom::controller::finish(&handle, definitions, &earlier).await;
+    assert_eq!(ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0, 200);
+    assert_eq!(finished.unwrap_err().code, 404);
+}
+
+#[tokio::test]
+async fn who_watches_hears_of_the_objects_that_went_with_their_definition() {
+    let handle = established().await;
+    let made = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.1;
+    let path = format!("{FOOS}?watch=true&resourceVersion={}", made["metadata"]["resourceVersion"].as_str().unwrap());
+    let mut watches = Vec::new();
+    for _ in 0..16 {
+        let request = Request::get(path.as_str()).body(Bytes::new()).unwrap();
+        watches.push(handle.call(UserInfo::apiserver(), request).await.into_body());
+    }
+    ask(&handle, Method::DELETE, DEFINITION, Value::Null).await;
+    until(&handle, |found| found.is_none()).await;
+    for mut watch in watches {
+        let piece = watch.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert!(piece.starts_with(br#"{"type":"DELETED""#), "{piece:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_definition_that_came_back_with_another_scope_while_nobody_looked_has_its_objects_in_namespaces() {
+    let (handle, mut first) = (server().await, definition());
+    first["spec"]["scope"] = json!("Cluster");
+    assert_eq!(ask(&handle, Method::POST, DEFINITIONS, first).await.0, 201);
+    until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;
+    let mut second = ask(&handle, Method::GET, DEFINITION, Value::Null).await.1;
+    second["metadata"]["uid"] = json!("second");
+    second["spec"]["scope"] = json!("Namespaced");
+    let key = crate::storage::keys::object(registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap(), "", "foos.example.com");
+    let storage = &handle.server().storage;
+    assert!(storage.put_if(&[], &key, kontiki_api::object::stored_bytes(&second)).await.unwrap());
+    storage.catch_up().await.unwrap();
+    assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
+    assert_eq!(ask(&handle, Method::DELETE, FOOS, Value::Null).await.0, 200);
+    assert_eq!(ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0, 404);
+}

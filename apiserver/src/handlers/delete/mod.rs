@@ -19,6 +19,7 @@ use self::options::Options;
 use super::{encode, read};
 use crate::{
     admission::{Operation, Request},
+    cache::CachedObject,
     negotiate,
     response::Body,
     service::{ApiServer, Call},
@@ -166,11 +167,16 @@ async fn remove(
     }
 }
 
-/// Deletes an object, or begins to, by order of the server itself: no admission is asked.
-pub async fn without_asking(storage: &Storage, resource: &Resource, namespace: &str, name: &str) -> Result<(), Status> {
+/// Deletes an object, or begins to, by order of the server itself: no admission is asked. Another of its name stays.
+pub async fn without_asking(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
     let now = Timestamp::now();
-    let change = |current: Value| plan::next(resource, current, &Options::default(), now);
-    storage.change(resource, namespace, name, change).await.map(drop)
+    let change = |current: Value| {
+        if meta::uid(&current) != object.uid() {
+            return Err(Status::not_found(resource.key.group, resource.key.plural, object.name()));
+        }
+        plan::next(resource, current, &Options::default(), now)
+    };
+    storage.change(resource, object.namespace(), object.name(), change).await.map(drop)
 }
 
 /// Deletions of one collection that wait for the disks together.

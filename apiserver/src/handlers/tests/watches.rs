@@ -249,3 +249,21 @@ async fn a_pod_that_is_forced_to_go_is_seen_to_end_first() {
         assert_eq!((&event["type"], &event["object"]["metadata"]["deletionGracePeriodSeconds"]), (&json!(expected), &json!(0)));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn nobody_sees_a_part_of_what_one_write_has_done() {
+    use kontiki_proto::etcdserverpb as pb;
+    const COUNT: usize = 1000;
+    let handle = testing::server().await;
+    let (storage, prefix) = (&handle.server().storage, "/registry/configmaps/many/");
+    for name in (0..COUNT).map(|number| number.to_string()) {
+        let (key, value) = (format!("{prefix}{name}").into(), config_map(&name).to_string().into());
+        storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+    }
+    storage.catch_up().await.unwrap();
+    let cache = storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
+    let range_end = crate::storage::keys::range_end(prefix);
+    storage.kv.delete_range(pb::DeleteRangeRequest { key: prefix.into(), range_end, ..Default::default() }).await.unwrap();
+    let changed = async || Some(cache.snapshot().under(prefix).count()).filter(|count| *count != COUNT);
+    assert_eq!(testing::eventually(changed).await, 0);
+}

@@ -39,6 +39,8 @@ use crate::{
 const TOO_OLD: &str = "too old resource version";
 /// A last bookmark is sent this long before a watch ends, so that the next one begins near its end.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
+/// How long a watch goes on after its definition has changed or gone: it has yet to tell of the objects that went just before.
+const LAST_EVENTS: Duration = Duration::from_secs(1);
 
 /// The client went away, time is up, or history is gone: the watch ends.
 struct Ended;
@@ -111,7 +113,10 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         let _place = place;
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = closed.cancelled() => {}
+            () = async {
+                closed.cancelled().await;
+                tokio::time::sleep(LAST_EVENTS).await;
+            } => {}
             _ = cut_off.wait_for(|cut_off| *cut_off) => {}
             _ = watch.follow(start) => {}
         }
@@ -237,7 +242,10 @@ impl Watch {
             self.reached = self.reached.max(complete);
             let now = Instant::now();
             if self.bookmarks && now >= next_bookmark {
-                self.frames.bookmark(self.reached, false);
+                // A cache that was given up hears nothing of a definition that is made anew.
+                if !self.cache.closed().is_cancelled() {
+                    self.frames.bookmark(self.reached, false);
+                }
                 self.send().await?;
                 next_bookmark = now + BOOKMARK_PERIOD;
                 if now < self.last_bookmark() {
