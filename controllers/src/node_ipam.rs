@@ -1,6 +1,10 @@
 //! Pod addresses for nodes: each gets a part of the pod network, and where there is one of each family, of both.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use kontiki_api::{cidr::Cidr, resources::NODES};
@@ -18,7 +22,7 @@ use crate::{
     run::{self, Queue, Reconciled},
 };
 
-/// Most bits by which a node's part is smaller than a network of IPv6, as in Kubernetes: all parts are looked through.
+/// Most bits by which a node's part is smaller than a network of IPv6, as in Kubernetes.
 const PARTS_BITS_MAX: u8 = 16;
 
 /// The pod network of a family, cut into parts.
@@ -37,12 +41,26 @@ impl Network {
         (is_sound && mask - whole.prefix() <= bits_max).then_some(Self { whole, mask })
     }
 
-    /// The first part that is not taken.
+    /// The places of the first and the last address that a range has of the network, if it has any.
+    fn span(&self, range: Cidr) -> Option<(u128, u128)> {
+        let range = if range.strictly_contains(self.whole) { self.whole } else { range };
+        let first = self.whole.place(range.network())?;
+        Some((first, first + (1_u128 << range.host_bits()) - 1))
+    }
+
+    /// The first part of which nothing is taken: nodes may have ranges of other sizes, by hand or from before.
     fn free(&self, taken: &BTreeSet<String>) -> Option<String> {
         let parts_bits = self.mask - self.whole.prefix();
         let part_bits = self.whole.host_bits() - parts_bits;
-        let part = |number: u128| Some(format!("{}/{}", self.whole.address(number << part_bits)?, self.mask));
-        (0..1 << parts_bits).filter_map(part).find(|part| !taken.contains(part))
+        let spans: BTreeSet<(u128, u128)> = taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
+        let mut number = 0_u128;
+        for (first, last) in spans {
+            if (first >> part_bits) > number {
+                break;
+            }
+            number = number.max((last >> part_bits) + 1);
+        }
+        Some(format!("{}/{}", self.whole.address(number << part_bits)?, self.mask))
     }
 }
 
@@ -74,6 +92,9 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     }
 }
 
+/// Parts that nodes were offered and are not seen to have yet, by node. A write that has failed may have been done all the same.
+type Given = Mutex<HashMap<String, Vec<String>>>;
+
 /// Begins to give nodes their parts.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ipam");
@@ -83,32 +104,31 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn run(context: Arc<Context>, queue: Queue, cancel: CancellationToken) {
     let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
-    // What was given and is not seen yet.
-    let given: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+    let given: Arc<Given> = Arc::default();
     let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
     run::run(queue, "node_ipam", cancel, reconcile).await;
 }
 
-async fn reconcile(
-    context: Arc<Context>,
-    networks: Arc<[Network]>,
-    given: Arc<Mutex<BTreeSet<String>>>,
-    key: ObjectKey,
-) -> Reconciled {
-    let Some(node) = context.nodes.get("", &key.name) else { return Ok(None) };
-    if !node.spec.pod_cidrs.is_empty() {
-        given.lock().retain(|part| !node.spec.pod_cidrs.contains(part));
-        return Ok(None);
+/// The parts for a node: those that it was offered before, else free ones.
+fn offer(context: &Context, networks: &[Network], given: &Given, node: &str) -> Option<Vec<String>> {
+    let mut given = given.lock();
+    if let Some(parts) = given.get(node) {
+        return Some(parts.clone());
     }
-    let free = {
-        let mut given = given.lock();
-        let mut taken: BTreeSet<String> = context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
-        taken.extend(given.iter().cloned());
-        let free: Option<Vec<String>> = networks.iter().map(|network| network.free(&taken)).collect();
-        given.extend(free.clone().unwrap_or_default());
-        free
+    let mut taken: BTreeSet<String> = context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
+    taken.extend(given.values().flatten().cloned());
+    let free = networks.iter().map(|network| network.free(&taken)).collect::<Option<Vec<String>>>()?;
+    given.insert(node.to_owned(), free.clone());
+    Some(free)
+}
+
+async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<Given>, key: ObjectKey) -> Reconciled {
+    let name: &str = &key.name;
+    let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty()) else {
+        given.lock().remove(name);
+        return Ok(None);
     };
-    let Some(free) = free else {
+    let Some(free) = offer(&context, &networks, &given, name) else {
         let object =
             ObjectReference { api_version: "v1".into(), kind: "Node".into(), name: key.name.to_string(), ..Default::default() };
         context.recorder.by("cidrAllocator").event(
@@ -123,17 +143,14 @@ async fn reconcile(
         "metadata": { "resourceVersion": node.metadata.resource_version },
         "spec": { "podCIDR": free.first(), "podCIDRs": free },
     });
-    let patched = context.client().patch::<Value>(NODES, "", &key.name, None, Patch::Merge(patch)).await;
-    if patched.is_err() {
-        given.lock().retain(|part| !free.contains(part));
-    }
-    patched.map(|_| None)
+    context.client().patch::<Value>(NODES, "", name, None, Patch::Merge(patch)).await.map(|_| None)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing;
 
     const MASKS: Masks = Masks { v4: 24, v6: 64 };
 
@@ -151,6 +168,36 @@ mod tests {
         let first = ["10.244.0.0/24", "10.244.2.0/24", "10.244.3.0/24"];
         let second = ["fd00:10:244:1::/64", "fd00:10:244:2::/64", "fd00:10:244:3::/64"];
         assert_eq!(given, [first, second].concat());
+    }
+
+    #[test]
+    fn a_part_shares_no_address_with_a_range_of_another_size() {
+        let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
+        let free = |taken: &[&str]| network.free(&taken.iter().map(|range| (*range).to_owned()).collect());
+        assert_eq!(free(&["10.244.0.0/23"]).as_deref(), Some("10.244.2.0/24"));
+        assert_eq!(free(&["10.244.0.128/25", "10.244.2.0/24"]).as_deref(), Some("10.244.1.0/24"));
+        assert_eq!(free(&["10.245.0.0/24", "fd00::/64"]).as_deref(), Some("10.244.0.0/24"));
+        assert_eq!(free(&["10.0.0.0/8"]), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_part_that_a_node_may_have_got_is_not_given_to_another() {
+        fn in_turn(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+            let context = Arc::clone(context);
+            Box::pin(async move {
+                let networks: Arc<[Network]> = networks("10.244.0.0/22", MASKS).unwrap().into();
+                let given: Arc<Given> = Arc::default();
+                for (node, is_answered) in [("a", false), ("a", false), ("b", true)] {
+                    let key = ObjectKey::new("", node);
+                    let done = reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key).await;
+                    assert_eq!(done.is_ok(), is_answered);
+                }
+            })
+        }
+        let nodes = ["a", "b"].map(|name| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}));
+        let late = [("/api/v1/nodes/a", json!({"kind": "Status", "code": 504, "message": "no answer in time"}))];
+        let has_the_next = |node: &Value| node["spec"]["podCIDR"] == "10.244.1.0/24";
+        testing::work_until_changed(&[in_turn], nodes, late, ("v1/nodes", "/b"), has_the_next).await;
     }
 
     #[test]

@@ -183,13 +183,13 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// Whether a pod is over. One that is not known here may be too new: for a pod that uses a claim the API is asked.
+/// Whether a pod is over. One that is not known here may be too new, also where another of its name is: the API is asked.
 async fn pod_is_over(context: &Context, namespace: &str, name: &str, uid: &str, is_user: bool) -> Result<bool, Error> {
-    if let Some(pod) = context.pods.get(namespace, name) {
-        return Ok(pod.metadata.uid != uid || is_over(&pod));
-    }
-    if !is_user {
-        return Ok(false); // The garbage collector takes what a pod that is gone has left.
+    match context.pods.get(namespace, name) {
+        Some(pod) if pod.metadata.uid == uid => return Ok(is_over(&pod)),
+        // The garbage collector takes what a pod that is gone has left.
+        None if !is_user => return Ok(false),
+        _ => {}
     }
     match context.client().get::<Pod>(PODS, namespace, name).await {
         Ok(pod) => Ok(pod.metadata.uid != uid || is_over(&pod)),
@@ -205,7 +205,27 @@ pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> Box
     context.pods.on_change(move |change| {
         change.new.iter().filter(|pod| !pod.spec.resource_claims.is_empty()).for_each(|pod| add.add(pod.metadata.key()));
     });
+    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    context.resource_claims.on_change(move |change| {
+        pods_concerned(&all, change.old.as_deref(), change.new.as_deref()).into_iter().for_each(|pod| add.add(pod));
+    });
     run::controller(context, &queue, "resource_claim_template", cancel, reconcile_pod)
+}
+
+/// Pods for which a change of a claim means work: one that is gone is made again, one that has got devices is reserved.
+fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&ResourceClaim>) -> Vec<ObjectKey> {
+    let has_devices = |claim: Option<&ResourceClaim>| claim.is_some_and(|claim| claim.status.allocation.is_some());
+    let is_news = new.is_none() || (has_devices(new) && !has_devices(old));
+    let Some(meta) = new.or(old).filter(|_| is_news).map(|claim| &claim.metadata) else { return Vec::new() };
+    match meta.controller().filter(|owner| owner.kind == PODS.kind) {
+        Some(owner) => vec![ObjectKey::new(meta.namespace.clone(), owner.name.clone())],
+        None if new.is_none() => Vec::new(),
+        None => {
+            let (key, pods) = (meta.key(), context.pods.in_namespace(&meta.namespace));
+            let uses = |pod: &&Arc<Pod>| !pod.spec.node_name.is_empty() && pod.device_claims().any(|claim| claim == key);
+            pods.iter().filter(uses).map(|pod| pod.metadata.key()).collect()
+        }
+    }
 }
 
 async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
@@ -317,6 +337,45 @@ async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing;
+
+    fn pod(uid: &str) -> Value {
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": uid},
+            "spec": {"nodeName": "a", "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}})
+    }
+
+    fn stored(status: &Value) -> Value {
+        json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "c", "namespace": "n"},
+            "spec": {}, "status": status})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_made_anew_keeps_its_devices_while_only_the_old_one_was_heard_of() {
+        let is_taken_back = async |there: &str| {
+            let claim = stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
+            let now = [("/api/v1/namespaces/n/pods/p", pod(there))];
+            let path = "/apis/resource.k8s.io/v1/namespaces/n/resourceclaims/c/status";
+            testing::asked_within(&[start], [pod("old"), claim], now, std::time::Duration::from_secs(1), path).await > 0
+        };
+        assert!(!is_taken_back("new").await);
+        assert!(is_taken_back("newer").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_claim_that_gets_devices_is_reserved_for_a_pod_that_has_its_node_already() {
+        fn allocate(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+            let context = Arc::clone(context);
+            Box::pin(async move {
+                let results = json!([{"request": "r", "driver": "x.org", "pool": "a", "device": "d"}]);
+                let patch = Patch::Merge(json!({"status": {"allocation": {"devices": {"results": results}}}}));
+                assert!(context.client().patch::<Value>(RESOURCE_CLAIMS, "n", "c", Some("status"), patch).await.is_ok());
+            })
+        }
+        const BOTH: &[run::Start] = &[start_templates, allocate];
+        let is_reserved = |claim: &Value| claim["status"]["reservedFor"][0]["uid"] == "u";
+        let claims = ("resource.k8s.io/v1/resourceclaims", "n/c");
+        testing::work_until_changed(BOTH, [pod("u"), stored(&json!({}))], [], claims, is_reserved).await;
+    }
 
     fn claim(users: &[&str], owner: Option<&str>, is_deleted: bool) -> ResourceClaim {
         let users: Vec<_> = users.iter().map(|uid| json!({"resource": "pods", "name": uid, "uid": uid})).collect();

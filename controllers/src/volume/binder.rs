@@ -40,7 +40,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
             let (claims, classes) = (all.claims.list(), all.storage_classes.list());
-            let waits = |claim: &&Arc<Claim>| !claim.metadata.annotations.contains_key(BIND_COMPLETED);
+            // One that has lost its volume waits for it to come back.
+            let waits = |claim: &&Arc<Claim>| {
+                claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
+            };
             let waiting = claims.iter().filter(waits).filter(|claim| is_news_for(volume, claim, &classes));
             waiting.for_each(|claim| add.add(claim.metadata.key()));
         }
@@ -342,6 +345,24 @@ mod tests {
         let objects = [volume("first"), volume("second"), claim("a"), claim("b")];
         let is_taken = |volume: &Value| volume["spec"]["claimRef"].is_object();
         testing::work_until_changed(&[start], objects, [], ("v1/persistentvolumes", "/second"), is_taken).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lost_claim_gets_its_volume_when_that_is_made_again() {
+        fn restore(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+            let context = Arc::clone(context);
+            Box::pin(async move {
+                seen(|| context.claims.get("n", "c").is_some_and(|claim| claim.status["phase"] == "Lost")).await;
+                let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
+                    "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}});
+                assert!(context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await.is_ok());
+            })
+        }
+        const BOTH: &[run::Start] = &[start, restore];
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"volumeName": "v"},
+            "metadata": {"name": "c", "namespace": "n", "annotations": {BIND_COMPLETED: "yes"}}});
+        let is_bound = |claim: &Value| claim["status"]["phase"] == "Bound";
+        testing::work_until_changed(BOTH, [claim], [], ("v1/persistentvolumeclaims", "n/c"), is_bound).await;
     }
 
     #[tokio::test(start_paused = true)]

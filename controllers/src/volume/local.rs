@@ -50,6 +50,10 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::tell_own(&context.volumes, &queue);
+    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    context.claims.on_version(move |claim| {
+        all.volumes_for(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
+    });
     run::controller(context, &queue, "local_volume_deleter", cancel, reconcile_volume)
 }
 
@@ -209,13 +213,25 @@ fn step(volume: &Volume) -> Step {
     }
 }
 
+/// Whether a volume's claim has left it. Its phase says so for a moment more after it was freed, or given to another.
+fn is_left(context: &Context, volume: &Volume) -> bool {
+    let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else { return false };
+    let claim = context.claims.get(&held.namespace, &held.name).filter(|claim| claim.metadata.uid == held.uid);
+    claim.is_none_or(|claim| !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name)
+}
+
 async fn reconcile_volume(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let meta = &volume.metadata;
     match step(&volume) {
         Step::Keep => Ok(None),
+        Step::Delete if !is_left(&context, &volume) => Ok(None),
         Step::Delete => {
-            let options = DeleteOptions::with_uid(&meta.uid);
+            let mut options = DeleteOptions::with_uid(&meta.uid);
+            // Somebody may just have said that it is to be kept.
+            if let Some(conditions) = &mut options.preconditions {
+                conditions.resource_version = Some(meta.resource_version.clone());
+            }
             gone(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
         }
         Step::TakeAway { folder } => {
@@ -263,6 +279,22 @@ mod tests {
         let is_free = |claim: &Value| claim["metadata"]["annotations"].get(SELECTED_NODE).is_none();
         let claims = ("v1/persistentvolumeclaims", "n/c");
         testing::work_until_changed(&[start_claims], [node, class, claim], documents, claims, is_free).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_released_volume_that_is_given_to_another_claim_is_not_deleted() {
+        let is_deleted = async |held: Value| {
+            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
+                "metadata": {"name": "v", "annotations": {PROVISIONED_BY: NAME}},
+                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": held}});
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
+                "metadata": {"name": "c", "namespace": "n", "uid": "new"}});
+            let time = std::time::Duration::from_secs(1);
+            testing::asked_within(&[start_volumes], [volume, claim], [], time, "/api/v1/persistentvolumes/v").await > 0
+        };
+        assert!(is_deleted(json!({"namespace": "n", "name": "c", "uid": "old"})).await);
+        assert!(!is_deleted(json!({"namespace": "n", "name": "c", "uid": "new"})).await);
+        assert!(!is_deleted(json!({"namespace": "n", "name": "c"})).await);
     }
 
     fn made(extra: &Value) -> Result<Value, String> {

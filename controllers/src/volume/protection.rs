@@ -68,10 +68,16 @@ impl From<User> for Pod {
 /// Whether a pod that names a claim still needs it.
 fn holds(pod: &Pod, claim: &Meta) -> bool {
     let is_shut_down = pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
-    // Who is deleted after its dependents waits for the claim that was made for it.
-    let waits_for_it = is_shut_down && claim.is_controlled_by(&pod.metadata.uid);
+    let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
+        // Who is deleted after its dependents waits for the claim that was made for it.
+        !is_shut_down
+    } else {
+        // Who asks for a claim of its own waits for that of an earlier pod of its name to go.
+        let mut named = pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+        named.any(|source| source.claim_name == claim.name)
+    };
     // A pod without a node is not started with a claim that is going.
-    !pod.spec.node_name.is_empty() && !waits_for_it
+    !pod.spec.node_name.is_empty() && needs_it
 }
 
 /// Begins to protect claims: those of a namespace together, for they are asked about together.
@@ -187,6 +193,13 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
         let asking = |pod: &&Arc<Pod>| pod.spec.volumes.iter().any(|volume| volume.ephemeral.is_some());
         change.new.iter().filter(asking).for_each(|pod| add.add(pod.metadata.key()));
     });
+    let (all, add) = (Arc::clone(context), Arc::clone(&queue));
+    // A claim that is gone was a pod's own, or had the name that this needs.
+    context.claims.on_change(move |change| {
+        if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {
+            all.pods_with(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
+        }
+    });
     run::controller(context, &queue, "ephemeral_volume", cancel, reconcile_ephemeral)
 }
 
@@ -196,10 +209,13 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
     let asked = pod.spec.volumes.iter().filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
     for (volume, template) in asked {
         let name = format!("{}-{}", key.name, volume.name);
+        let warn = |why: String| {
+            let words = format!("ephemeral volume {}: {why}", volume.name);
+            context.recorder.by("ephemeral_volume").event(&owner.reference(), EventType::Warning, "FailedBinding", words);
+        };
         if let Some(claim) = context.claims.get(&key.namespace, &name) {
             if !claim.metadata.is_controlled_by(&pod.metadata.uid) {
-                let words = format!("PVC {name:?} was not created for the pod");
-                context.recorder.by("ephemeral_volume").event(&owner.reference(), EventType::Warning, "FailedBinding", words);
+                warn(format!("PVC {} was not created for pod {key} (pod is not owner)", claim.metadata.key()));
             }
             continue;
         }
@@ -212,7 +228,10 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
             "spec": template["spec"],
         });
         match context.client().create::<Value>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &body).await {
-            Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => return Err(error),
+            Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => {
+                warn(format!("create PVC {name}: {error}"));
+                return Err(error);
+            }
             _ => {}
         }
     }
@@ -256,7 +275,8 @@ mod tests {
     #[test]
     fn a_claim_made_for_a_pod_goes_once_that_is_shut_down() {
         let pod = |meta: Value, node: &str| {
-            serde_json::from_value::<Pod>(json!({"metadata": meta, "spec": {"nodeName": node}})).unwrap_or_default()
+            let spec = json!({"nodeName": node, "volumes": [{"name": "data", "ephemeral": {}}]});
+            serde_json::from_value::<Pod>(json!({"metadata": meta, "spec": spec})).unwrap_or_default()
         };
         let claim = |owner: &str| {
             let owner = json!([{"kind": "Pod", "name": "p", "uid": owner, "controller": true}]);
@@ -268,11 +288,45 @@ mod tests {
             (pod(json!({"name": "p", "uid": "u"}), ""), "u", false),
             (pod(ending(30), "x"), "u", true),
             (pod(ending(0), "x"), "u", false),
-            (pod(ending(0), "x"), "other", true),
+            (pod(json!({"name": "p", "uid": "u"}), "x"), "earlier", false),
         ];
         for (pod, owner, wanted) in cases {
             assert_eq!(holds(&pod, &claim(owner)), wanted, "{:?} {owner}", pod.metadata);
         }
+        let spec = json!({"nodeName": "x", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "p-data"}}]});
+        let guest = serde_json::from_value::<Pod>(json!({"metadata": ending(0), "spec": spec})).unwrap_or_default();
+        assert!(holds(&guest, &claim("other")), "it names another pod's claim");
+    }
+
+    /// A pod that asks for a claim of its own, and the claim of an earlier pod of its name.
+    fn pod_made_anew() -> [Value; 2] {
+        let template = json!({"metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}}, "spec": {"volumeMode": "Block"}});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": "new"},
+            "spec": {"volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]}});
+        let owners = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "old", "controller": true}]);
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
+            "metadata": {"name": "p-v", "namespace": "n", "ownerReferences": owners}});
+        [pod, claim]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_is_told_that_a_claim_is_not_its_own() {
+        let words = "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
+        assert!(testing::are_told(&[start_ephemeral], pod_made_anew(), words).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_made_anew_gets_its_claim_once_the_old_one_is_gone() {
+        fn collect(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+            let context = Arc::clone(context);
+            Box::pin(async move {
+                let options = kontiki_client::DeleteOptions::default();
+                assert!(context.client().delete(PERSISTENT_VOLUME_CLAIMS, "n", "p-v", &options).await.is_ok());
+            })
+        }
+        const BOTH: &[run::Start] = &[start_ephemeral, collect];
+        let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
+        testing::work_until_changed(BOTH, pod_made_anew(), [], ("v1/persistentvolumeclaims", "n/p-v"), is_own).await;
     }
 
     #[test]

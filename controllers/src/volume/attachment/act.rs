@@ -92,6 +92,11 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             tell(&change.key.name);
         }
     });
+    // A claim may be the last to say that it is bound.
+    let (tell, all) = (add(&queue), Arc::clone(context));
+    context.claims.on_change(move |change| {
+        change.new.iter().flat_map(|claim| all.pods_with(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
+    });
     // A volume that is bound, or free again, may be wanted by pods that wait for it.
     let (tell, all) = (add(&queue), Arc::clone(context));
     let waiting = move |volume: &Volume| {
@@ -156,7 +161,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     let look = Look { context, memory, node: key.name, pods };
     let name = |attachment: &Attachment| name_of(&look.context, node.as_deref(), attachment);
     let mut plan = plan(node.as_deref(), &wanted, &here, name, |volume| look.is_elsewhere(volume));
-    let again = take_from_the_silent(&look.memory, node.as_deref(), &mut plan);
+    let again = take_from_the_silent(&look.memory, node.as_deref(), &here, &mut plan);
     look.attach(&mut plan).await?;
     look.tell_of_failures(&plan.taken, &here);
     if let Some(node) = &node {
@@ -167,11 +172,8 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
             }
         }
     }
-    for attachment in &plan.detach {
-        detach(&look.context, attachment).await?;
-        look.memory.told.lock().remove(&attachment.metadata.uid);
-    }
-    Ok(run::sooner(again, (!plan.taken.is_empty()).then_some(TAKEN_RETRY)))
+    let is_done = look.detach(node.as_deref(), &plan.detach).await?;
+    Ok(run::sooner(again, (!is_done || !plan.taken.is_empty()).then_some(TAKEN_RETRY)))
 }
 
 impl Look {
@@ -202,6 +204,33 @@ impl Look {
             }
         }
         Ok(())
+    }
+
+    /// Takes attachments back, but none that the node has begun to use since it was as `known`. Says whether that were all.
+    async fn detach(&self, known: Option<&Node>, attachments: &[Arc<Attachment>]) -> Result<bool, Error> {
+        if attachments.is_empty() {
+            return Ok(true);
+        }
+        // The picture may be old, and a disk that is taken from under a mount loses data.
+        let now = match self.context.client().get::<Node>(NODES, "", &self.node).await {
+            Ok(node) => Some(node),
+            Err(error) => gone(Err(error)).map(|()| None)?,
+        };
+        let mut is_done = true;
+        for attachment in attachments {
+            if self.is_used(now.as_ref(), attachment) && !self.is_used(known, attachment) {
+                is_done = false;
+            } else {
+                detach(&self.context, attachment).await?;
+                self.memory.told.lock().remove(&attachment.metadata.uid);
+            }
+        }
+        Ok(is_done)
+    }
+
+    /// Whether a node says that it uses what is attached.
+    fn is_used(&self, node: Option<&Node>, attachment: &Attachment) -> bool {
+        node.zip(name_of(&self.context, node, attachment)).is_some_and(|(node, name)| node.status.volumes_in_use.contains(&name))
     }
 
     /// Tells the node's pods that use a volume.
@@ -244,7 +273,7 @@ impl Look {
 
 /// Moves attachments that a node uses and will not give back to those that are taken from it: at once where an operator says
 /// that it is down, else after a while without an answer. Returns when to look again.
-fn take_from_the_silent(memory: &Memory, node: Option<&Node>, plan: &mut Plan) -> Option<Duration> {
+fn take_from_the_silent(memory: &Memory, node: Option<&Node>, here: &[Arc<Attachment>], plan: &mut Plan) -> Option<Duration> {
     let node = node?;
     let is_silent = node.condition("Ready").is_none_or(|ready| ready.status != "True");
     let mut unwanted = memory.unwanted.lock();
@@ -253,7 +282,6 @@ fn take_from_the_silent(memory: &Memory, node: Option<&Node>, plan: &mut Plan) -
         let since = *unwanted.entry(attachment.metadata.uid.clone()).or_insert_with(Instant::now);
         let left = UNMOUNT_MAX.saturating_sub(since.elapsed());
         if node.is_out_of_service() || (is_silent && left.is_zero()) {
-            unwanted.remove(&attachment.metadata.uid);
             plan.detach.push(attachment);
         } else {
             // The node may answer again, or fall silent, before or after that.
@@ -261,7 +289,8 @@ fn take_from_the_silent(memory: &Memory, node: Option<&Node>, plan: &mut Plan) -
             plan.in_use.push(attachment);
         }
     }
-    for attachment in &plan.detach {
+    // For one that is needed again the time begins anew.
+    for attachment in here.iter().filter(|attachment| !plan.in_use.contains(attachment)) {
         unwanted.remove(&attachment.metadata.uid);
     }
     again
@@ -311,6 +340,65 @@ async fn detach(context: &Context, attachment: &Attachment) -> Result<(), Error>
 mod tests {
     use super::*;
     use crate::testing;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_volume_stays_with_a_node_that_has_just_begun_to_use_it() {
+        let is_detached = async |in_use: Value| {
+            let name = attachment_name("x.org", "h", "a");
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
+                "spec": {"csi": {"driver": "x.org", "volumeHandle": "h"}}});
+            let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": name},
+                "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}}});
+            let now = [("/api/v1/nodes/a", json!({"metadata": {"name": "a"}, "status": {"volumesInUse": in_use}}))];
+            let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{name}");
+            testing::asked_within(&[start], [node, volume, attachment], now, Duration::from_secs(1), &path).await > 0
+        };
+        assert!(!is_detached(json!(["kubernetes.io/csi/x.org^h"])).await);
+        assert!(is_detached(json!([])).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_volume_is_attached_when_its_claim_is_the_last_to_be_bound() {
+        fn bind(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+            let context = Arc::clone(context);
+            Box::pin(async move {
+                let claims = kontiki_api::resources::PERSISTENT_VOLUME_CLAIMS;
+                let patch = Patch::Merge(json!({"status": {"phase": "Bound"}}));
+                assert!(context.client().patch::<Value>(claims, "n", "c", Some("status"), patch).await.is_ok());
+            })
+        }
+        const BOTH: &[run::Start] = &[start, bind];
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
+            "spec": {"nodeName": "a", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
+            "spec": {"volumeName": "v"}, "status": {"phase": "Pending"}});
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
+            "spec": {"csi": {"driver": "x.org", "volumeHandle": "h"}, "claimRef": {"namespace": "n", "name": "c"}}});
+        let name = format!("/{}", attachment_name("x.org", "h", "a"));
+        let attachment = ("storage.k8s.io/v1/volumeattachments", name.as_str());
+        testing::work_until_changed(BOTH, [pod, node, claim, volume], [], attachment, Value::is_object).await;
+    }
+
+    #[test]
+    fn a_silent_node_has_its_whole_time_for_a_volume_that_was_needed_again() {
+        let (memory, silent, here) = (Memory::default(), Node::default(), [Arc::new(Attachment::default())]);
+        let unwanted_long_ago = || {
+            let since = Instant::now().checked_sub(UNMOUNT_MAX).expect("a time");
+            memory.unwanted.lock().insert(here[0].metadata.uid.clone(), since);
+        };
+        let is_taken = |in_use: &[Arc<Attachment>]| {
+            let mut plan = Plan { in_use: in_use.to_vec(), ..Plan::default() };
+            take_from_the_silent(&memory, Some(&silent), &here, &mut plan);
+            !plan.detach.is_empty()
+        };
+        unwanted_long_ago();
+        assert!(is_taken(&here));
+        unwanted_long_ago();
+        assert!(!is_taken(&[]), "a pod needs it");
+        assert!(!is_taken(&here));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_pod_is_told_who_has_its_volume() {
