@@ -150,8 +150,9 @@ kinds! {
     attachments: Attachment = VOLUME_ATTACHMENTS, all(), attachment_words;
 }
 
-fn owner_word(uid: &str) -> String {
-    format!("owner/{uid}")
+/// Anybody may name any UID as an owner: only in the owner's own namespace does that count.
+fn owner_word(namespace: &str, uid: &str) -> String {
+    format!("owner/{namespace}/{uid}")
 }
 
 fn orphan_word(namespace: &str) -> String {
@@ -160,7 +161,7 @@ fn orphan_word(namespace: &str) -> String {
 
 fn owner_words<T: Object>(object: &T) -> Vec<String> {
     let meta = object.metadata();
-    vec![meta.controller().map_or_else(|| orphan_word(&meta.namespace), |owner| owner_word(&owner.uid))]
+    vec![meta.controller().map_or_else(|| orphan_word(&meta.namespace), |owner| owner_word(&meta.namespace, &owner.uid))]
 }
 
 fn service_words(slice: &Slice) -> Vec<String> {
@@ -204,14 +205,14 @@ fn attachment_words(attachment: &Attachment) -> Vec<String> {
 
 /// Objects that an owner manages, and those near it that nobody does.
 pub fn near<T: Object + serde::de::DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    let mut found = reflector.indexed(&owner_word(&owner.uid));
+    let mut found = owned(reflector, owner);
     found.extend(reflector.indexed(&orphan_word(&owner.namespace)));
     found
 }
 
 /// Objects that an owner manages.
 pub fn owned<T: Object + serde::de::DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    reflector.indexed(&owner_word(&owner.uid))
+    reflector.indexed(&owner_word(&owner.namespace, &owner.uid))
 }
 
 impl Context {

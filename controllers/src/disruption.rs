@@ -55,6 +55,13 @@ pub struct BudgetSpec {
 
 objects!(PodDisruptionBudget);
 
+impl BudgetSpec {
+    /// Whether its numbers follow from the sizes of workloads.
+    fn counts_workloads(&self) -> bool {
+        !self.max_unavailable.is_null() || self.min_available.is_string()
+    }
+}
+
 /// What the budgets' numbers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wanted {
@@ -70,6 +77,10 @@ type Size = Result<Option<(String, i64)>, String>;
 fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<Wanted, String> {
     if let Some(healthy) = spec.min_available.as_i64() {
         return Ok(Wanted { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
+    }
+    if !spec.counts_workloads() {
+        // One that names no number lets nobody go.
+        return Ok(Wanted { expected: 0, healthy: 0 });
     }
     let mut scales = BTreeMap::new();
     for pod in pods {
@@ -229,30 +240,37 @@ async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, S
 
 fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Size {
     let Some(owner) = pod.metadata.controller() else { return Ok(None) };
-    if !is_followed(owner) {
-        return others.get(&owner.uid).cloned().unwrap_or(Ok(None));
-    }
-    let namespace = &pod.metadata.namespace;
-    let found = match owner.kind.as_str() {
-        "ReplicaSet" => context.replica_sets.get(namespace, &owner.name).map(|set| {
+    let found = if is_followed(owner) {
+        followed_size(context, &pod.metadata.namespace, owner)
+    } else {
+        // After one that failed none was asked for.
+        others.get(&owner.uid).or_else(|| others.values().find(|size| size.is_err())).cloned().unwrap_or(Ok(None))?
+    };
+    // Its pods would count as healthy and not as expected, and so let others go.
+    found.map(Some).ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))
+}
+
+/// UID and replicas of a workload that is followed; `None` where it is gone, whether or not another has its name.
+fn followed_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
+    let own = |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
+    match owner.kind.as_str() {
+        "ReplicaSet" => {
+            let set = context.replica_sets.get(namespace, &owner.name)?;
+            let size = own(&set.metadata, set.spec.replicas)?;
             let above = set.metadata.controller().filter(|owner| owner.kind == "Deployment");
             let above = above
                 .and_then(|owner| context.deployments.get(namespace, &owner.name).filter(|one| one.metadata.uid == owner.uid));
-            above.map_or_else(
-                || (set.metadata.uid.clone(), set.spec.replicas),
-                |one| (one.metadata.uid.clone(), one.spec.replicas),
-            )
-        }),
+            Some(above.map_or(size, |one| (one.metadata.uid.clone(), one.spec.replicas)))
+        }
         "ReplicationController" => {
-            let found = context.replication_controllers.get(namespace, &owner.name);
-            found.map(|one| (one.0.metadata.uid.clone(), one.0.spec.replicas))
+            let one = context.replication_controllers.get(namespace, &owner.name)?;
+            own(&one.0.metadata, one.0.spec.replicas)
         }
         _ => {
-            let found = context.stateful_sets.get(namespace, &owner.name);
-            found.map(|set| (set.metadata.uid.clone(), set.spec.replicas))
+            let set = context.stateful_sets.get(namespace, &owner.name)?;
+            own(&set.metadata, set.spec.replicas)
         }
-    };
-    Ok(found)
+    }
 }
 
 /// Says that a pod has more than one budget, where it has: it cannot be evicted then.
@@ -280,9 +298,7 @@ fn unmanaged(selector: &Selector) -> String {
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(budget) = context.budgets.get(&key.namespace, &key.name).filter(|budget| !budget.metadata.is_deleted()) else {
-        return Ok(None);
-    };
+    let Some(budget) = context.budgets.get(&key.namespace, &key.name) else { return Ok(None) };
     let now = Timestamp::now();
     let mut pods = context.pods.in_namespace(&key.namespace);
     pods.retain(|pod| selects(&budget, &pod.metadata));
@@ -295,12 +311,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let words = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
         context.recorder.by("controllermanager").event(&reference(&pod.metadata, PODS), EventType::Warning, "NotDeleted", words);
     }
-    let others = if budget.spec.min_available.is_i64() { BTreeMap::new() } else { other_sizes(&context, &pods).await };
+    let others = if budget.spec.counts_workloads() { other_sizes(&context, &pods).await } else { BTreeMap::new() };
     let want = match wanted(&budget.spec, &pods, &|pod| size(&context, &others, pod)) {
         Ok(wanted) => {
             let is_unmanaged = pods.iter().any(|pod| pod.metadata.controller().is_none());
-            if let Some(selector) = budget.spec.selector.as_ref().filter(|_| is_unmanaged && !budget.spec.min_available.is_i64())
-            {
+            if let Some(selector) = budget.spec.selector.as_ref().filter(|_| is_unmanaged && budget.spec.counts_workloads()) {
                 context.recorder.by("controllermanager").event(&object, EventType::Warning, "UnmanagedPods", unmanaged(selector));
             }
             status(&budget, &pods, wanted, &kept, now)
@@ -359,6 +374,7 @@ mod tests {
             (json!({"maxUnavailable": "30%"}), (10, 0, 10), (10, 7, 10, 3)),
             (json!({"maxUnavailable": 5}), (3, 0, 3), (3, 0, 3, 3)),
             (json!({"minAvailable": 0}), (0, 0, 0), (0, 0, 0, 0)),
+            (json!({}), (3, 0, 3), (0, 0, 3, 0)),
         ];
         for (spec, (healthy, others, replicas), found) in cases {
             assert_eq!(decide(spec.clone(), healthy, others, replicas), found, "{spec}");
@@ -434,5 +450,30 @@ mod tests {
         let objects = [budget, pod("a"), pod("b"), pod("c")];
         let allows_one = |budget: &Value| budget["status"]["expectedPods"] == 3 && budget["status"]["disruptionsAllowed"] == 1;
         testing::work_until_changed(&[start], objects, documents, ("policy/v1/poddisruptionbudgets", "n/b"), allows_one).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_whose_workload_is_gone_lets_nobody_go() {
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "before", "controller": true});
+        let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+        let (metadata, spec) = (json!({"name": "b", "namespace": "n"}), json!({"maxUnavailable": 1, "selector": {}}));
+        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
+        let says_why = |budget: &Value| budget["status"]["conditions"][0]["message"] == "found no controllers for pod \"a\"";
+        for name in ["web", "other"] {
+            let metadata = json!({"name": name, "namespace": "n", "uid": "now"});
+            let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": metadata, "spec": {"replicas": 1}});
+            let objects = [budget.clone(), pod.clone(), set];
+            testing::work_until_changed(&[start], objects, [], ("policy/v1/poddisruptionbudgets", "n/b"), says_why).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_that_a_finalizer_holds_is_kept_up() {
+        let metadata = json!({"name": "b", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata,
+            "spec": {"minAvailable": 2, "selector": {}}, "status": {"disruptionsAllowed": 1}});
+        let allows_none = |budget: &Value| budget["status"]["conditions"][0]["reason"] == "InsufficientPods";
+        testing::work_until_changed(&[start], [budget], [], ("policy/v1/poddisruptionbudgets", "n/b"), allows_none).await;
     }
 }

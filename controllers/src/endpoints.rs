@@ -132,7 +132,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let options = DeleteOptions::with_uid(&have.metadata.uid);
         return gone(context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await).map(|()| None);
     };
-    if service.metadata.is_deleted() || service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
+    if service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
         return Ok(None);
     }
     let pods = context.pods.in_namespace(&key.namespace);
@@ -156,7 +156,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let mut body = json!({
         "apiVersion": "v1", "kind": "Endpoints",
-        "metadata": { "name": key.name, "labels": labels, "annotations": annotations },
+        "metadata": { "name": key.name, "namespace": key.namespace, "labels": labels, "annotations": annotations },
         "subsets": subsets,
     });
     let client = context.client();
@@ -165,6 +165,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
             // Without it an update makes anew what went with its Service a moment ago.
             body["metadata"]["uid"] = json!(have.metadata.uid);
+            // These are others'.
+            body["metadata"]["finalizers"] = json!(have.metadata.finalizers);
+            body["metadata"]["ownerReferences"] = json!(have.metadata.owner_references);
             client.update(ENDPOINTS, &key.namespace, &key.name, &body).await
         }
         None => client.create(ENDPOINTS, &key.namespace, &body).await,
@@ -198,6 +201,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing;
 
     fn service(extra: Value) -> Service {
         let mut spec =
@@ -240,5 +244,19 @@ mod tests {
         let (found, _) =
             subsets(&service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})), &[pod(1, "False")]);
         assert_eq!((found[0]["addresses"].as_array().unwrap().len(), found[0].get("ports")), (1, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn addresses_go_while_a_service_is_being_deleted_and_finalizers_and_owners_stay() {
+        let metadata = json!({"name": "web", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
+        let metadata = json!({"name": "web", "namespace": "n", "finalizers": ["a.io/b"], "ownerReferences": [{"uid": "o"}]});
+        let subsets = json!([{"addresses": [{"ip": "10.0.0.9"}]}]);
+        let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": subsets});
+        let is_as_wanted = |endpoints: &Value| {
+            let meta = &endpoints["metadata"];
+            endpoints["subsets"][0].is_null() && meta["finalizers"][0] == "a.io/b" && meta["ownerReferences"][0]["uid"] == "o"
+        };
+        testing::work_until_changed(&[start], [service, endpoints], [], ("v1/endpoints", "n/web"), is_as_wanted).await;
     }
 }

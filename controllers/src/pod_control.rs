@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use kontiki_api::resources::{PODS, ResourceKey};
+use kontiki_api::{
+    resources::{PODS, ResourceKey},
+    status::Status,
+};
 use kontiki_client::{
     DeleteOptions, Error, Patch,
     events::{EventType, ObjectReference},
@@ -122,7 +125,9 @@ pub async fn enact<T: Object>(
     // The picture may be older than the owner's deletion, and nobody may adopt after that.
     let fresh: Bare = client.get(owner.key, &owner.meta.namespace, &owner.meta.name).await?;
     if fresh.metadata.uid != owner.meta.uid || fresh.metadata.is_deleted() {
-        return Ok(own);
+        // To go on without the orphans would be to replace them.
+        let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
+        return Err(Error::Status(Box::new(conflict)));
     }
     for object in claim.adopt {
         let meta = object.metadata();

@@ -98,16 +98,16 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Notes since when nodes of pods are missing.
+/// Notes since when nodes of pods are missing. One that no pod names is forgotten: the next of its name gets its full time.
 fn note<'a>(
     missing: &mut HashMap<String, Instant>,
     named: impl Iterator<Item = &'a str>,
     exists: impl Fn(&str) -> bool,
     now: Instant,
 ) {
-    missing.retain(|name, _| !exists(name));
+    let before = std::mem::take(missing);
     for name in named.filter(|name| !name.is_empty() && !exists(name)) {
-        missing.entry(name.to_owned()).or_insert(now);
+        missing.entry(name.to_owned()).or_insert_with(|| before.get(name).copied().unwrap_or(now));
     }
 }
 
@@ -186,5 +186,16 @@ mod tests {
         assert_eq!(missing, HashMap::from([("a".to_owned(), at(0))]));
         note(&mut missing, ["a"].into_iter(), |_| true, at(60));
         assert!(missing.is_empty(), "it is back");
+    }
+
+    #[test]
+    fn a_node_whose_pods_are_gone_is_forgotten() {
+        let began = Instant::now();
+        let later = began + Duration::from_secs(100);
+        let mut missing = HashMap::new();
+        note(&mut missing, ["a", "b"].into_iter(), |_| false, began);
+        note(&mut missing, std::iter::empty(), |_| false, later);
+        note(&mut missing, ["a"].into_iter(), |_| false, later);
+        assert_eq!(missing, HashMap::from([("a".to_owned(), later)]));
     }
 }

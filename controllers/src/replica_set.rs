@@ -161,7 +161,7 @@ async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Recon
 /// Pods of the sets that belong to the same owner.
 fn related(context: &Context, meta: &Meta) -> Vec<Arc<Pod>> {
     let Some(owner) = meta.controller() else { return context::owned(&context.pods, meta) };
-    let owner = Meta { uid: owner.uid.clone(), ..Meta::default() };
+    let owner = Meta { namespace: meta.namespace.clone(), uid: owner.uid.clone(), ..Meta::default() };
     let sets = context::owned(&context.replica_sets, &owner);
     sets.iter().flat_map(|set| context::owned(&context.pods, &set.metadata)).collect()
 }
@@ -170,6 +170,7 @@ fn related(context: &Context, meta: &Meta) -> Vec<Arc<Pod>> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing;
 
     fn set(replicas: i64) -> Workload {
         serde_json::from_value(json!({
@@ -269,5 +270,34 @@ mod tests {
         let (well, _) = status(&set, &[], None, now);
         assert_eq!(well["conditions"], json!([{"type": "Mine", "status": "True"}]), "others' conditions stay");
         assert!(differs(&set, &well));
+    }
+
+    /// How many pods are made for a set of one beside a pod of its labels; `fresh` is what the API itself says of the set.
+    async fn made_beside(mut metadata: Value, fresh: Value) -> usize {
+        let labels = json!({"app": "web"});
+        let template = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "x"}});
+        let spec = json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
+        let own = json!({"name": "rs", "namespace": "n", "uid": "set"});
+        let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": own, "spec": spec});
+        metadata["labels"] = labels;
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+        let documents = [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": fresh}))];
+        testing::asked_within(&[start], [set, pod], documents, Duration::from_secs(3), "/api/v1/namespaces/n/pods").await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_of_another_namespace_is_no_replica_whoever_it_says_its_owner_is() {
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "set", "controller": true});
+        for (namespace, made) in [("other", 1), ("n", 0)] {
+            let pod = json!({"name": "p", "namespace": namespace, "ownerReferences": [owner]});
+            assert_eq!(made_beside(pod, json!({"uid": "set"})).await, made, "{namespace}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_set_that_goes_does_not_replace_the_pods_that_it_leaves_behind() {
+        for fresh in [json!({"uid": "set", "deletionTimestamp": "2026-01-01T00:00:00Z"}), json!({"uid": "another"})] {
+            assert_eq!(made_beside(json!({"name": "p", "namespace": "n"}), fresh.clone()).await, 0, "{fresh}");
+        }
     }
 }

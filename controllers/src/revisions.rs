@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     context::{self, Context},
-    model::{Meta, Selector, objects},
+    model::{Bare, Meta, Selector, objects},
     pod_control::{self, Owner, template_labels},
     run::{gone, seen},
 };
@@ -117,7 +117,17 @@ impl History {
     }
 }
 
-/// Brings the history of an owner up to date. `hash_label` is the label that carries a revision's hash.
+/// Whether the API still has this very owner and does not delete it: the picture may be older than that.
+pub async fn stands(context: &Context, owner: Owner<'_>) -> Result<bool, Error> {
+    match context.client().get::<Bare>(owner.key, &owner.meta.namespace, &owner.meta.name).await {
+        Ok(fresh) => Ok(fresh.metadata.uid == owner.meta.uid && !fresh.metadata.is_deleted()),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Brings the history of an owner up to date; `None` where the owner turns out to be deleted. `hash_label` is the label that
+/// carries a revision's hash.
 pub async fn sync(
     context: &Context,
     owner: Owner<'_>,
@@ -125,7 +135,7 @@ pub async fn sync(
     template: &Value,
     collisions: i64,
     hash_label: &str,
-) -> Result<History, Error> {
+) -> Result<Option<History>, Error> {
     let near = context::near(&context.controller_revisions, owner.meta);
     let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| selector.matches(&one.metadata.labels));
     let mut all = pod_control::enact(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
@@ -145,12 +155,16 @@ pub async fn sync(
             (raised, collisions)
         }
         Choice::Make(number) => {
+            // Its revision may only have been orphaned: for a second one its successor would replace every pod.
+            if !stands(context, owner).await? {
+                return Ok(None);
+            }
             let (made, collisions) = make(context, owner, template, &data, number, collisions, hash_label).await?;
             all.push(Arc::clone(&made));
             (made, collisions)
         }
     };
-    Ok(History { update, all, collisions })
+    Ok(Some(History { update, all, collisions }))
 }
 
 async fn make(
@@ -185,7 +199,9 @@ async fn make(
             }
             Err(error) if error.is_already_exists() => {
                 let found: ControllerRevision = context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
-                if found.metadata.is_controlled_by(&meta.uid) && is_same(&found.data, data) {
+                // An orphan is what an earlier owner of the name left, with its pods; it is adopted once the picture shows it.
+                let is_free = found.metadata.controller().is_none();
+                if (is_free || found.metadata.is_controlled_by(&meta.uid)) && is_same(&found.data, data) {
                     return Ok((Arc::new(found), collisions));
                 }
                 collisions += 1;
@@ -261,6 +277,25 @@ mod tests {
         assert_eq!(names(1), ["b"]);
         assert_eq!(names(0), ["b", "c"]);
         assert_eq!(names(10), Vec::<String>::new());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_orphaned_revision_that_the_picture_lacks_is_no_collision() {
+        let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
+        let mut set = json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n"},
+            "spec": {"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template},
+        });
+        kontiki_api::registry::find_kind("apps/v1", "StatefulSet").expect("a kind").clean(&mut set).expect("a set");
+        let kept = data(&set["spec"]["template"]);
+        let name = format!("web-{}", hash(&kept, 0));
+        let path: &'static str = format!("/apis/apps/v1/namespaces/n/controllerrevisions/{name}").leak();
+        let taken = json!({"kind": "Status", "status": "Failure", "reason": "AlreadyExists", "message": "taken", "code": 409});
+        let orphan = json!({"metadata": {"name": name}, "data": kept, "revision": 1});
+        let documents = [("POST /apis/apps/v1/namespaces/n/controllerrevisions", taken), (path, orphan)];
+        let is_of_it = |pod: &Value| pod["metadata"]["labels"][REVISION_HASH] == name;
+        crate::testing::work_until_changed(&[crate::stateful_set::start], [set], documents, ("v1/pods", "n/web-0"), is_of_it)
+            .await;
     }
 
     #[test]

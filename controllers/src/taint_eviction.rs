@@ -5,13 +5,13 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
     resources::PODS,
     taint::{NO_EXECUTE, Taint, Toleration},
 };
 use kontiki_client::{DeleteOptions, events::EventType, reflector::ObjectKey};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -23,31 +23,17 @@ use crate::{
     taints::{Stay, stay},
 };
 
-/// Since when each pod is being driven away, by UID.
-type Since = Arc<Mutex<HashMap<String, Timestamp>>>;
+/// The UID of each pod that is being driven away, and when that was first seen here. The dates of taints do not count: they
+/// may be those of other taints, or older than an outage in which no node could say that it is back.
+type Since = Arc<Mutex<HashMap<ObjectKey, (String, Instant)>>>;
 
-/// How long a pod may stay yet: `None` for ever. `since` is when it was first seen on such a node.
-pub fn left(taints: &[Taint], tolerations: &[Toleration], since: Timestamp, now: Timestamp) -> Option<Duration> {
+/// How long a pod may stay yet that has been on such a node for a time: `None` for ever.
+pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> Option<Duration> {
     match stay(taints, tolerations) {
         Stay::Forever => None,
         Stay::No => Some(Duration::ZERO),
-        Stay::For(time) => {
-            let passed = now.duration_since(since).max(SignedDuration::ZERO);
-            Some(Duration::try_from(time - passed).unwrap_or_default())
-        }
+        Stay::For(time) => Some(time.unsigned_abs().saturating_sub(passed)),
     }
-}
-
-/// When the taints began to drive a pod away, if they say so: not before it was there.
-fn began(taints: &[Taint], placed: Option<Timestamp>, now: Timestamp) -> Timestamp {
-    let driving = taints.iter().filter(|taint| taint.effect == NO_EXECUTE);
-    driving.filter_map(|taint| taint.time_added).max().map_or(now, |added| added.max(placed.unwrap_or(added)).min(now))
-}
-
-/// When a pod came to its node.
-fn placed(pod: &Pod) -> Option<Timestamp> {
-    let scheduled = pod.condition("PodScheduled").filter(|condition| condition.status == "True");
-    scheduled.and_then(|condition| condition.last_transition_time).or(pod.metadata.creation_timestamp)
 }
 
 /// Begins to let pods go.
@@ -57,8 +43,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.pods.on_change(move |change| {
         let placed = |pod: &Pod| !pod.spec.node_name.is_empty();
         let fresh = change.new.as_ref().filter(|pod| placed(pod));
-        let known =
-            change.old.as_ref().is_some_and(|old| placed(old) && change.new.as_ref().is_some_and(|new| new.spec == old.spec));
+        let same = |old: &Pod, new: &Pod| old.metadata.uid == new.metadata.uid && old.spec == new.spec;
+        let known = change.old.as_deref().zip(change.new.as_deref()).is_some_and(|(old, new)| same(old, new));
         match fresh {
             Some(pod) if !known => add.add(pod.metadata.key()),
             Some(_) => {}
@@ -83,28 +69,22 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Reconciled {
     let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted()) else {
-        // UIDs of pods that are gone say nothing any more.
-        let mut since = since.lock();
-        let now = Timestamp::now();
-        since.retain(|_, at| now.duration_since(*at) < SignedDuration::from_hours(24));
+        since.lock().remove(&key);
         return Ok(None);
     };
     let Some(node) = context.nodes.get("", &pod.spec.node_name) else { return Ok(None) };
-    let (meta, now) = (&pod.metadata, Timestamp::now());
-    let taints = &node.spec.taints;
+    let meta = &pod.metadata;
     let object = reference(meta, PODS);
     let tell = |what: &str| {
         let message = format!("{what} {}/{}", meta.namespace, meta.name);
         context.recorder.by("taint-eviction-controller").event(&object, EventType::Normal, "TaintManagerEviction", message);
     };
-    let began = *since.lock().entry(meta.uid.clone()).or_insert_with(|| began(taints, placed(&pod), now));
-    match left(taints, &pod.spec.tolerations, began, now) {
+    let began = since.lock().get(&key).filter(|(uid, _)| *uid == meta.uid).map(|(_, at)| *at);
+    match left(&node.spec.taints, &pod.spec.tolerations, began.map_or(Duration::ZERO, |at| at.elapsed())) {
         None => {
-            since.lock().remove(&meta.uid);
+            since.lock().remove(&key);
             // Only what was to go can be told that it stays.
-            let waited =
-                taints.iter().all(|taint| taint.effect != NO_EXECUTE) && now.duration_since(began) > SignedDuration::ZERO;
-            if waited {
+            if began.is_some() {
                 tell("Cancelling deletion of Pod");
             }
             Ok(None)
@@ -114,31 +94,59 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             let message = "Taint manager: deleting due to NoExecute taint";
             disruption_target::mark(&context, &pod, "DeletionByTaintManager", message).await?;
             gone(context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
-            since.lock().remove(&meta.uid);
             Ok(None)
         }
-        left => Ok(left),
+        Some(left) => {
+            since.lock().insert(key, (meta.uid.clone(), began.unwrap_or_else(Instant::now)));
+            Ok(Some(left))
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::testing;
 
     #[test]
     fn pods_leave_after_the_time_that_they_tolerate() {
-        let at = |second| Timestamp::from_second(second).unwrap();
-        let taint = |added| Taint { time_added: added, ..Taint::new("k", NO_EXECUTE) };
+        let after = Duration::from_secs;
         let timed = [Toleration { toleration_seconds: Some(300), ..Toleration::exists("k", NO_EXECUTE) }];
-        let taints = [taint(Some(at(100)))];
-        assert_eq!(began(&taints, Some(at(90)), at(150)), at(100));
-        assert_eq!(began(&taints, Some(at(120)), at(150)), at(120), "the pod came later");
-        assert_eq!(began(&[taint(None)], Some(at(90)), at(150)), at(150));
-        assert_eq!(left(&taints, &[], at(100), at(100)), Some(Duration::ZERO));
-        assert_eq!(left(&taints, &timed, at(100), at(150)), Some(Duration::from_secs(250)));
-        assert_eq!(left(&taints, &timed, at(100), at(401)), Some(Duration::ZERO));
-        assert_eq!(left(&taints, &[Toleration::exists("", "")], at(100), at(150)), None);
-        assert_eq!(left(&[], &[], at(100), at(150)), None);
+        let taints = [Taint::new("k", NO_EXECUTE)];
+        assert_eq!(left(&taints, &[], after(0)), Some(Duration::ZERO));
+        assert_eq!(left(&taints, &timed, after(50)), Some(after(250)));
+        assert_eq!(left(&taints, &timed, after(301)), Some(Duration::ZERO));
+        assert_eq!(left(&taints, &[Toleration::exists("", "")], after(50)), None);
+        assert_eq!(left(&[], &[], after(50)), None);
+    }
+
+    fn node(taint: &Value) -> Value {
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "x"}, "spec": {"taints": [taint]}})
+    }
+
+    fn pod(name: &str, seconds: i64) -> Value {
+        let tolerations = json!([{"key": "k", "operator": "Exists", "effect": NO_EXECUTE, "tolerationSeconds": seconds}]);
+        let spec = json!({"nodeName": "x", "tolerations": tolerations});
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "n"}, "spec": spec})
+    }
+
+    async fn is_deleted_within(objects: Vec<Value>, seconds: u64) -> bool {
+        testing::asked_within(&[start], objects, [], Duration::from_secs(seconds), "/api/v1/namespaces/n/pods/p").await > 0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_begins_to_lead_gives_pods_their_whole_time() {
+        let taint = json!({"key": "k", "effect": NO_EXECUTE, "timeAdded": "2020-01-01T00:00:00Z"});
+        assert!(!is_deleted_within(vec![node(&taint), pod("p", 6)], 3).await);
+        assert!(is_deleted_within(vec![node(&taint), pod("p", 6)], 9).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_that_tolerate_for_ages_keep_nobody_else_from_leaving() {
+        let mut objects = vec![node(&json!({"key": "k", "effect": NO_EXECUTE})), pod("p", 1)];
+        objects.extend((0..8).map(|number| pod(&format!("patient-{number}"), i64::MAX)));
+        assert!(is_deleted_within(objects, 5).await);
     }
 }

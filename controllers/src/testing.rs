@@ -16,6 +16,7 @@ use kontiki_client::{
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
+use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Options, context, metrics, node_lifecycle::Rates, run};
@@ -23,8 +24,11 @@ use crate::{Options, context, metrics, node_lifecycle::Rates, run};
 /// Longest time until what a test waits for has come about; the clock jumps while nobody works.
 const DEADLINE: Duration = Duration::from_secs(150);
 
-/// Lets controllers work on these objects until the page of metrics has each of these lines; returns the page as it is once
-/// they have ended.
+/// Metrics are those of the whole process: while a test counts, no other lets controllers work.
+static METRICS: RwLock<()> = RwLock::const_new(());
+
+/// Lets controllers work on these objects until the page of metrics has each of these lines, with values that count from now;
+/// returns the page as it is once they have ended.
 pub async fn work_until_counted(
     controllers: &'static [run::Start],
     objects: impl IntoIterator<Item = Value>,
@@ -33,8 +37,17 @@ pub async fn work_until_counted(
     let mut registry = Registry::default();
     metrics::register(&mut registry);
     let page = || kontiki_metrics::text(&registry).unwrap_or_default();
-    let is_counted = || lines.iter().all(|line| page().lines().any(|known| known == *line));
-    assert!(work(controllers, Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
+    let value =
+        |page: &str, name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok());
+    let _alone = METRICS.write().await;
+    let before = page();
+    let has =
+        |page: &str, line: &str| match line.rsplit_once(' ').and_then(|(name, more)| Some((name, more.parse::<f64>().ok()?))) {
+            Some((name, more)) => value(page, name) == Some(value(&before, name).unwrap_or_default() + more),
+            None => page.lines().any(|known| known == line),
+        };
+    let is_counted = || lines.iter().all(|line| has(&page(), line));
+    assert!(lead(controllers, Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
     page()
 }
 
@@ -76,6 +89,11 @@ pub async fn are_told(controllers: &'static [run::Start], objects: impl IntoIter
 
 /// Lets controllers work; says whether it came to what was waited for.
 async fn work(controllers: &'static [run::Start], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+    let _beside_others = METRICS.read().await;
+    lead(controllers, api, is_done).await
+}
+
+async fn lead(controllers: &'static [run::Start], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let cancel = CancellationToken::new();
     let work = tokio::spawn(context::lead(options(api), controllers, cancel.clone()));
     let done = async {

@@ -34,6 +34,8 @@ use crate::{
 
 /// Annotation of the time for which a Job was started.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// When history is cut again that could not be.
+const CUT_AGAIN: Duration = Duration::from_secs(60);
 
 /// A CronJob.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -111,23 +113,33 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else { return Ok(None) };
-    let jobs = context::owned(&context.jobs, &cron_job.metadata);
+    let mut jobs = context::owned(&context.jobs, &cron_job.metadata);
     let is_listed = |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
     // A Job may be heard of before the status that lists it.
     if jobs.iter().any(|job| job.ended().is_none() && !is_listed(job)) {
-        match context.client().get(CRON_JOBS, &key.namespace, &key.name).await {
-            Ok(now) => cron_job = Arc::new(now),
+        match context.client().get::<CronJob>(CRON_JOBS, &key.namespace, &key.name).await {
+            Ok(now) if now.metadata.uid == cron_job.metadata.uid => cron_job = Arc::new(now),
+            // It was made anew, which will be heard of: these Jobs are not its own.
+            Ok(_) => return Ok(None),
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
         }
     }
+    let unheard = unheard_of(&context, &cron_job, &jobs).await?;
+    jobs.extend(unheard);
     let owner = Owner { key: CRON_JOBS, meta: &cron_job.metadata };
     let plan = plan::plan(&cron_job, &jobs, Timestamp::now());
     for (type_, reason, message) in &plan.tales {
         owner.tell(&context, *type_, reason, message.clone());
     }
     let mut status = plan.status;
-    for job in plan.forget.iter().chain(&plan.replace) {
+    // History that cannot be cut holds up no start.
+    let mut is_cut = true;
+    for job in &plan.forget {
+        is_cut &= delete(&context, owner, job).await.is_ok();
+    }
+    let again = run::sooner(plan.again, (!is_cut).then_some(CUT_AGAIN));
+    for job in &plan.replace {
         delete(&context, owner, job).await?;
         status.active.retain(|active| active.uid != job.metadata.uid);
     }
@@ -144,8 +156,26 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     write_status(&context, CRON_JOBS, &cron_job.metadata, &have, &want).await?;
     match started {
         Err(error) if error.is_namespace_terminating() => Ok(None),
-        started => started.map(|_| plan.again),
+        started => started.map(|_| again),
     }
+}
+
+/// Active Jobs that are there although the picture lacks them: a status may be heard of before the Job that it lists.
+async fn unheard_of(context: &Context, cron_job: &CronJob, jobs: &[Arc<Job>]) -> Result<Vec<Arc<Job>>, Error> {
+    let mut found = Vec::new();
+    for active in &cron_job.status.active {
+        if jobs.iter().any(|job| job.metadata.uid == active.uid) {
+            continue;
+        }
+        match context.client().get::<Job>(JOBS, &cron_job.metadata.namespace, &active.name).await {
+            Ok(job) if job.metadata.uid == active.uid && job.metadata.is_controlled_by(&cron_job.metadata.uid) => {
+                found.push(Arc::new(job));
+            }
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(found)
 }
 
 async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Error> {

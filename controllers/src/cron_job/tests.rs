@@ -123,3 +123,56 @@ async fn how_late_a_job_starts_is_measured() {
     ];
     testing::work_until_counted(&[start], [cron_job], &lines).await;
 }
+
+const ALL_JOBS: &str = "/apis/batch/v1/namespaces/n/jobs";
+const A_WHILE: Duration = Duration::from_secs(30);
+
+/// A CronJob that is due, whenever this is.
+fn due(uid: &str, policy: &str, status: &Value) -> Value {
+    let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": 0,
+        "jobTemplate": {"spec": {}}});
+    let metadata = json!({"name": "c", "namespace": "n", "uid": uid, "creationTimestamp": "2025-06-01T00:00:00Z"});
+    json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec, "status": status})
+}
+
+/// A Job of the CronJob whose UID is `c`.
+fn child(name: &str, is_complete: bool) -> Value {
+    let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "c", "uid": "c", "controller": true});
+    let metadata = json!({"name": name, "namespace": "n", "uid": name, "ownerReferences": [owner]});
+    let conditions = json!([{"type": "Complete", "status": if is_complete { "True" } else { "False" }}]);
+    json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "status": {"conditions": conditions}})
+}
+
+/// Keeps Jobs from being made, which would be measured.
+fn no_new_jobs() -> (&'static str, Value) {
+    ("POST /apis/batch/v1/namespaces/n/jobs", refusal())
+}
+
+fn refusal() -> Value {
+    json!({"kind": "Status", "code": 403, "reason": "Forbidden"})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_was_not_heard_of_yet_forbids_the_next() {
+    // No watch tells of anything after such a version.
+    let behind = ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
+    let objects = [due("c", "Forbid", &active(&["a"])), child("a", false)];
+    assert_eq!(testing::asked_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS).await, 0);
+    let objects = [due("c", "Forbid", &active(&["a"]))];
+    assert!(testing::asked_within(&[start], objects, [no_new_jobs()], A_WHILE, ALL_JOBS).await > 0, "one that is gone does not");
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_that_cannot_be_cut_holds_up_no_start() {
+    let objects = [due("c", "Allow", &json!({})), child("a", true)];
+    let documents = [("DELETE /apis/batch/v1/namespaces/n/jobs/a", refusal()), no_new_jobs()];
+    assert!(testing::asked_within(&[start], objects, documents, A_WHILE, ALL_JOBS).await > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_that_was_made_anew_does_not_judge_the_jobs_of_the_one_before() {
+    let objects = [due("c", "Allow", &json!({})), child("a", true), child("b", false)];
+    let documents = [("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))), no_new_jobs()];
+    let path = "/apis/batch/v1/namespaces/n/jobs/a";
+    assert_eq!(testing::asked_within(&[start], objects, documents, A_WHILE, path).await, 0);
+}

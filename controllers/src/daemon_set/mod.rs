@@ -140,6 +140,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     }
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, REVISION_HASH).await?;
+    let Some(history) = history else { return Ok(None) };
     let hash = history.update.metadata.label(REVISION_HASH).to_owned();
     let selects = |pod: &Pod| selector.matches(&pod.metadata.labels);
     let claim = pod_control::claim(&set.metadata, context::near(&context.pods, &set.metadata), selects);

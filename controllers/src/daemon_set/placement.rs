@@ -70,6 +70,11 @@ pub fn aim(pod: &mut Value, node: &str) {
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
     for (key, effect) in tolerated(host_network) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
+        // The template's own may be for a time only, after which the pod would be evicted.
+        let is_alike = |own: &&mut Value| own["key"] == key && own["operator"] == "Exists" && own["effect"] == effect;
+        for own in tolerations.iter_mut().filter(is_alike) {
+            own.clone_from(&toleration);
+        }
         if !tolerations.contains(&toleration) {
             tolerations.push(toleration);
         }
@@ -116,6 +121,17 @@ mod tests {
             let found = Placement::of(&json!({ "spec": spec })).suits(&node("n", taints.clone()));
             assert_eq!(found, Suits { start, stay }, "{spec} {taints}");
         }
+    }
+
+    #[test]
+    fn a_node_that_is_out_of_reach_is_tolerated_for_ever_whatever_the_template_says() {
+        let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
+        let mut for_a_time = for_ever.clone();
+        for_a_time["tolerationSeconds"] = json!(300);
+        let mut pod = json!({"spec": {"tolerations": [for_a_time]}});
+        aim(&mut pod, "n");
+        assert_eq!(pod["spec"]["tolerations"][0], for_ever);
+        assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), TOLERATED.len());
     }
 
     #[test]

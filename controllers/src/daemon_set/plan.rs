@@ -55,12 +55,13 @@ impl Observed<'_> {
         let wanted = self.wanted();
         let surge = part(&rolling["maxSurge"], wanted, true, 0);
         let unavailable = part(&rolling["maxUnavailable"], wanted, true, 1);
-        // With neither nothing would ever move.
-        (surge, if surge == 0 && unavailable == 0 { 1 } else { unavailable })
+        // With neither nothing would ever move; but where no node takes a new pod, nothing is to.
+        (surge, if wanted > 0 && surge == 0 && unavailable == 0 { 1 } else { unavailable })
     }
 
     fn surges(&self) -> bool {
-        self.set.spec.update_strategy["type"] == "RollingUpdate" && self.bounds().0 > 0
+        let strategy = &self.set.spec.update_strategy;
+        strategy["type"] == "RollingUpdate" && part(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
     }
 
     fn is_new(&self, pod: &Pod) -> bool {

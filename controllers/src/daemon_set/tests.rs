@@ -117,6 +117,18 @@ fn updates_stay_within_their_bounds() {
 }
 
 #[test]
+fn a_share_of_no_nodes_takes_no_pod_away() {
+    let nodes = BTreeMap::from([("a".to_owned(), Suits { start: false, stay: true })]);
+    let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
+    let cases = [(json!({"maxUnavailable": "10%"}), "p@a:0+"), (surge.clone(), "p@a:0+"), (surge, "p@a:0+ q@a:1")];
+    for (strategy, existing) in cases {
+        let (set, pods) = (rolling(strategy), pods(existing));
+        let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
+        assert_eq!([show(&manage(&seen, now(), |_| None)), show(&roll(&seen, now()))], ["+ -", "+ -"], "{existing}");
+    }
+}
+
+#[test]
 fn the_status_counts_nodes() {
     let (set, nodes, pods) = (rolling(json!({})), nodes("a b c dx"), pods("p@a:1+ q@b:0 r@d:1+"));
     let (found, _) = status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());

@@ -164,4 +164,24 @@ mod tests {
         let documents = [("/apis/apps/v1/namespaces/n/replicasets", refusal)];
         testing::work_until_changed(&[start], [deployment], documents, ("apps/v1/deployments", "n/web"), says_why).await;
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_longest_name_leaves_room_for_the_hash() {
+        let mut deployment = rolled_back(&json!({})).swap_remove(0);
+        deployment["metadata"]["name"] = json!("a".repeat(253));
+        let hash = template::hash(&deployment["spec"]["template"], 0);
+        let words = format!("Scaled up replica set {}-{hash} from 0 to 1", "a".repeat(242));
+        assert!(testing::are_told(&[start], [deployment], &words).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_recreates_waits_for_the_pods_that_an_old_set_counts() {
+        for (counted, made) in [(1, 0), (0, 1)] {
+            let mut objects = rolled_back(&json!({"strategy": {"type": "Recreate"}}));
+            objects.remove(1);
+            objects[1]["status"] = json!({"replicas": counted});
+            let (time, path) = (std::time::Duration::from_secs(3), "/apis/apps/v1/namespaces/n/replicasets");
+            assert_eq!(testing::asked_within(&[start], objects, [], time, path).await, made, "{counted}");
+        }
+    }
 }

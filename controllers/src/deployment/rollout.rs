@@ -107,7 +107,8 @@ impl Rollout<'_> {
             shrunk = true;
         }
         let alive = |set: &Arc<Workload>| context::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended());
-        if shrunk || self.old.iter().any(alive) {
+        // A set may count pods that the picture of pods does not show yet.
+        if shrunk || self.old.iter().any(|set| set.count("replicas") > 0 || alive(set)) {
             return Ok(());
         }
         self.ensure_new(bounds).await?;
@@ -160,7 +161,7 @@ impl Rollout<'_> {
         let collisions = self.deployment.count("collisionCount");
         let hash = template::hash(&self.deployment.spec.template, collisions);
         let body = template::replica_set(self.deployment, &hash, replicas, next, bounds, self.owner().controller());
-        let name = format!("{}-{hash}", meta.name);
+        let name = template::name(&meta.name, &hash);
         match self.context.client().create::<Workload>(REPLICA_SETS, &meta.namespace, &body).await {
             Ok(created) => {
                 self.new = Some(Arc::new(created));

@@ -10,6 +10,8 @@ use crate::model::{Labels, Meta, Workload};
 const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// Letters of a hash in a name.
 const LENGTH: usize = 10;
+/// Longest name of a ReplicaSet.
+const NAME_MAX: usize = 253;
 
 fn bare(template: &Value) -> Value {
     let mut bare = template.clone();
@@ -41,6 +43,12 @@ pub fn hash(template: &Value, collisions: i64) -> String {
     digest.iter().take(LENGTH).map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()])).collect()
 }
 
+/// What a ReplicaSet is called: by as much of its Deployment's name as leaves room for the hash.
+pub fn name(deployment: &str, hash: &str) -> String {
+    let stem = deployment.get(..NAME_MAX - 1 - LENGTH).unwrap_or(deployment);
+    format!("{}-{hash}", stem.trim_end_matches('.'))
+}
+
 /// Annotations of a Deployment that its ReplicaSets have too: not those that say how far either of them is.
 pub fn handed_on(meta: &Meta) -> Labels {
     let mut annotations = meta.annotations.clone();
@@ -63,7 +71,7 @@ pub fn replica_set(deployment: &Workload, hash: &str, replicas: i64, revision: i
         "apiVersion": "apps/v1",
         "kind": "ReplicaSet",
         "metadata": {
-            "name": format!("{}-{hash}", meta.name),
+            "name": name(&meta.name, hash),
             "labels": template["metadata"]["labels"],
             "annotations": annotations,
             "ownerReferences": [owner],

@@ -193,7 +193,7 @@ async fn counted(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 /// Whether a Service has endpoints that are found here.
 fn has_endpoints(service: &Service) -> bool {
     let spec = &service.spec;
-    !service.metadata.is_deleted() && !spec.selector.is_empty() && spec.r#type != "ExternalName"
+    !spec.selector.is_empty() && spec.r#type != "ExternalName"
 }
 
 /// Slices of this very owner, and the others: they are of one that had its name before, and go with it or with nobody.
@@ -216,7 +216,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let least = metrics::least(&groups);
     let mut arrangement = arrange::arrange(&existing, groups);
-    arrangement.delete.extend(others);
+    if service.metadata.is_deleted() {
+        // It leads to its pods until it is gone, but new slices would keep it from going.
+        arrangement.create.clear();
+    } else {
+        arrangement.delete.extend(others);
+    }
     metrics::arranged(key.clone(), &arrangement, least);
     let mut labels = labels(&service);
     labels.insert(SERVICE_NAME.to_owned(), key.name.clone());

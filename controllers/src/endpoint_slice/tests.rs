@@ -114,3 +114,18 @@ async fn slices_and_their_endpoints_are_counted() {
     let after = testing::work_until_counted(&[start], objects, &lines).await;
     assert!(after.contains("\nendpoint_slice_controller_num_endpoint_slices 0\n"), "who leads next tells of them: {after}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_service_that_a_finalizer_holds_loses_pods_that_are_gone_and_gets_no_new_slices() {
+    let metadata = json!({"name": "web", "namespace": "n", "uid": "web", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
+    let (time, path) = (std::time::Duration::from_secs(3), "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices");
+    assert_eq!(testing::asked_within(&[start], [service.clone()], [], time, path).await, 0);
+    let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"name": "web-1", "namespace": "n", "labels": labels, "ownerReferences": [{"uid": "web"}]},
+        "endpoints": [{"addresses": ["10.0.0.9"]}]});
+    let is_empty = |slice: &Value| slice["endpoints"][0].is_null();
+    let place = ("discovery.k8s.io/v1/endpointslices", "n/web-1");
+    testing::work_until_changed(&[start], [service, slice], [], place, is_empty).await;
+}

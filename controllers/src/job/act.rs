@@ -1,18 +1,18 @@
 //! Carrying out what was decided for a Job.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{JOBS, PODS};
 use kontiki_client::{Error, Patch, events::EventType, reflector::ObjectKey};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     COMPLETION_INDEX, Job, JobStatus, TRACKING,
-    backoff::{Failures, INDEX_FAILURES, INDEX_IGNORED_FAILURES},
+    backoff::{INDEX_FAILURES, INDEX_IGNORED_FAILURES},
+    memory::Memory,
     plan::{self, Plan, Seat},
     status::settle,
 };
@@ -27,9 +27,8 @@ use crate::{
 
 /// Longest prefix from which the server makes a name.
 const PREFIX_MAX: usize = 58;
-
-/// What is remembered of Jobs between looks: their failures, which only delay.
-type Memory = Arc<Mutex<HashMap<ObjectKey, Failures>>>;
+/// When a Job is looked at again for which something could not be done yet.
+const SOON: Duration = Duration::from_secs(1);
 
 pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("job");
@@ -40,18 +39,21 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
         let selects = |job: &&Arc<Job>| job.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
         jobs.iter().filter(selects).map(|job| job.metadata.key()).collect()
     });
-    let (context, memory) = (Arc::clone(context), Memory::default());
+    let (context, memory) = (Arc::clone(context), Arc::new(Memory::default()));
     Box::pin(async move {
         run::run(queue, "job", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
 }
 
-async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -> Reconciled {
     let job = context.jobs.get(&key.namespace, &key.name).filter(|job| job.ended().is_none() && !job.is_foreign());
     let Some((job, selector)) = job.as_ref().and_then(|job| Some((job, job.spec.selector.as_ref()?))) else {
-        memory.lock().remove(&key);
+        memory.forget(&key);
         return Ok(None);
     };
+    if memory.is_ahead_of(&job.metadata, &context::owned(&context.pods, &job.metadata)) {
+        return Ok(Some(SOON));
+    }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
     let owner = Owner { key: JOBS, meta: &job.metadata };
     let claim = pod_control::claim(&job.metadata, context::near(&context.pods, &job.metadata), |pod: &Pod| {
@@ -62,17 +64,20 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
     if adopted {
         sync.succeed();
         // The next look sees them with their finalizers.
-        return Ok(Some(std::time::Duration::from_millis(20)));
+        return Ok(Some(Duration::from_millis(20)));
     }
-    let failures = memory.lock().get(&key).copied().unwrap_or_default();
-    let plan = plan::plan(job, &pods, failures, Timestamp::now());
-    let (made, managed) = manage(&context, job, owner, &plan).await;
+    let plan = plan::plan(job, &pods, memory.failures(&job.metadata), Timestamp::now());
+    let (made, stayed, managed) = manage(&context, job, owner, &plan).await;
+    if made > 0 {
+        memory.made(&job.metadata, made, &pods, &context::owned(&context.pods, &job.metadata));
+    }
     sync.changed_pods(made, plan.delete.len() + plan.remove.len());
     let mut status = plan.status.clone();
-    status.active -= i64::try_from(plan.create.len() - made).unwrap_or(0);
+    status.active += stayed - i64::try_from(plan.create.len() - made).unwrap_or(0);
+    status.terminating = status.terminating.map(|count| count - stayed);
     let have = serde_json::to_value(&job.status).unwrap_or_default();
-    let mut version = write(&context, job, &have, &status, &job.metadata.resource_version).await?;
-    memory.lock().insert(key.clone(), plan.failures);
+    let version = write(&context, job, &have, &status, &job.metadata.resource_version).await?;
+    memory.wrote(&job.metadata, &version, plan.failures);
     if let Some(suspended) = plan.turned {
         let (reason, message) = if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
         owner.tell(&context, EventType::Normal, reason, message);
@@ -81,27 +86,22 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
     let before = status.clone();
     let is_tracked = |uid: &str| pods.iter().any(|pod| pod.metadata.uid == *uid) && !released.iter().any(|one| one == uid);
     settle(&mut status, is_tracked);
-    let all_released = released.len() == plan.release.len();
+    let all_released = stayed == 0 && released.len() == plan.release.len();
     let ended = managed.is_ok() && all_released && plan::finish(&mut status, &plan, Timestamp::now());
     if status != before {
         let have = serde_json::to_value(&before).unwrap_or_default();
-        version = write(&context, job, &have, &status, &version).await?;
+        let version = write(&context, job, &have, &status, &version).await?;
+        memory.wrote(&job.metadata, &version, plan.failures);
     }
     let more = |now: i64, before: i64| now.saturating_sub(before);
     let had = &job.status;
     metrics::job_pods_finished(job.spec.is_indexed(), more(status.succeeded, had.succeeded), more(status.failed, had.failed));
     if ended {
         tell_end(&context, job, owner, &plan, &status);
-        memory.lock().remove(&key);
     }
-    // A look at an older status would count pods again.
-    let number = |version: &str| version.parse::<u64>().unwrap_or(0);
-    let caught_up =
-        |now: &Job| now.metadata.uid != job.metadata.uid || number(&now.metadata.resource_version) >= number(&version);
-    seen(|| context.jobs.get(&key.namespace, &key.name).is_none_or(|now| caught_up(&now))).await;
     managed?;
     sync.succeed();
-    Ok(if all_released { plan.again } else { Some(std::time::Duration::from_secs(1)) })
+    Ok(if all_released { plan.again } else { Some(SOON) })
 }
 
 async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, version: &str) -> Result<String, Error> {
@@ -139,8 +139,8 @@ fn tell_end(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status:
     owner.tell(context, EventType::Normal, "Completed", "Job completed");
 }
 
-/// Creates and deletes; says how many pods came to be.
-async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> (usize, Result<(), Error>) {
+/// Creates and deletes; says how many pods came to be, and how many stay because their finalizers do.
+async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> (usize, i64, Result<(), Error>) {
     let deleted = pod_control::delete_all(context, owner, &plan.delete).await;
     let released = release(context, &plan.remove).await;
     let removable: Vec<_> = plan.remove.iter().filter(|pod| released.contains(&pod.metadata.uid)).cloned().collect();
@@ -151,7 +151,8 @@ async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> 
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
     };
-    (made, deleted.and(removed).and(created))
+    let stayed = i64::try_from(plan.remove.len() - removable.len()).unwrap_or(0);
+    (made, stayed, deleted.and(removed).and(created))
 }
 
 /// A pod of the Job.
@@ -194,16 +195,18 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: Seat) -> Value {
     pod
 }
 
+/// Takes the finalizer off a pod.
+async fn untrack(context: &Context, pod: &Pod) -> Result<(), Error> {
+    let meta = &pod.metadata;
+    let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
+    gone(context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await.map(drop))
+}
+
 /// Takes the finalizer off pods; returns the UIDs of those that are known not to have it any more.
 async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
     let one = async |pod: &Arc<Pod>| {
         let meta = &pod.metadata;
-        let patch =
-            Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
-        let done = context.client().patch::<Value>(PODS, &meta.namespace, &meta.name, None, patch).await;
-        if let Err(error) = &done
-            && !error.is_not_found()
-        {
+        if let Err(error) = untrack(context, pod).await {
             tracing::debug!(pod = meta.name, %error, "the finalizer stays for now");
             return None;
         }
@@ -225,7 +228,8 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.jobs.on_change(move |change| {
         let Some(job) = change.old.as_ref().or(change.new.as_ref()) else { return };
-        if change.new.as_ref().is_none_or(|job| job.ended().is_some()) {
+        // A list shows one that was made anew as a change of the one before it.
+        if change.new.as_ref().is_none_or(|new| new.ended().is_some() || new.metadata.uid != job.metadata.uid) {
             context::owned(&all.pods, &job.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
     });
@@ -239,10 +243,10 @@ async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     if let Some(owner) = pod.metadata.controller() {
-        if owner.kind != "Job" {
+        if owner.kind != "Job" || owner.api_version != JOBS.api_version() {
             return Ok(None);
         }
-        let job = match context.jobs.get(&key.namespace, &owner.name) {
+        let job = match context.jobs.get(&key.namespace, &owner.name).filter(|job| job.metadata.uid == owner.uid) {
             Some(job) => Some(job),
             None => match context.client().get::<Job>(JOBS, &key.namespace, &owner.name).await {
                 Ok(job) => Some(Arc::new(job)),
@@ -253,6 +257,5 @@ async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             return Ok(None);
         }
     }
-    release(&context, &[pod]).await;
-    Ok(None)
+    untrack(&context, &pod).await.map(|()| None)
 }

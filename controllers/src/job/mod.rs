@@ -7,8 +7,11 @@
 mod act;
 pub mod backoff;
 pub mod indexes;
+mod memory;
 pub mod plan;
 pub mod policy;
+#[cfg(test)]
+mod stale_tests;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -222,7 +222,7 @@ fn failure(look: &Look<'_>, status: &JobStatus, again: &mut Option<Duration>) ->
         return End::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit");
     }
     if let (Some(seconds), Some(since), false) = (job.spec.active_deadline_seconds, status.start_time, job.spec.suspend) {
-        let left = SignedDuration::from_secs(seconds) - look.now.duration_since(since);
+        let left = SignedDuration::from_secs(seconds).saturating_sub(look.now.duration_since(since));
         if !left.is_positive() {
             return End::failure("DeadlineExceeded", "Job was active longer than specified deadline");
         }

@@ -112,6 +112,14 @@ fn a_job_fails_at_its_limits() {
 }
 
 #[test]
+fn the_farthest_deadline_has_not_come() {
+    for start in [at(0), at(120)] {
+        let patient = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": start}));
+        assert!(decide(&patient, "a").again > Some(Duration::from_secs(1 << 62)));
+    }
+}
+
+#[test]
 fn indexes_are_filled_in_order_and_only_once() {
     let indexed = json!({"completions": 4, "parallelism": 2, "completionMode": "Indexed"});
     let cases = [

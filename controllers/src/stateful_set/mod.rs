@@ -114,11 +114,18 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(set) = context.stateful_sets.get(&key.namespace, &key.name) else { return Ok(None) };
     let Some(selector) = &set.spec.selector else { return Ok(None) };
     let meta = &set.metadata;
+    if meta.is_deleted() {
+        let named = |field: &str| set.status[field].as_str().unwrap_or_default();
+        let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
+        report(&context, &set, (named("currentRevision"), named("updateRevision")), collisions).await?;
+        return Ok(None);
+    }
     let owner = Owner { key: STATEFUL_SETS, meta };
     let claim = pod_control::claim(meta, context::near(&context.pods, meta), |pod: &Pod| is_member(&set, &pod.metadata));
     let pods = pod_control::enact(&context, owner, PODS, claim, &[]).await?;
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, HASH_LABEL).await?;
+    let Some(history) = history else { return Ok(None) };
     let update = history.update.metadata.name.clone();
     let current = set.status["currentRevision"].as_str().and_then(|name| history.named(name));
     let current = current.map_or_else(|| update.clone(), |revision| revision.metadata.name.clone());
@@ -127,26 +134,33 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let observed = Observed { set: &set, pods: &pods, current: &current, update: &update, claims: &claims, now };
     let plan = plan::plan(&observed);
     let acted = act(&context, &set, owner, &history, plan.actions).await;
-    let pods = context::owned(&context.pods, meta);
-    let counted = pods.iter().map(AsRef::as_ref);
-    let status = status::status(&set, counted, (&current, &update), history.collisions, Timestamp::now());
+    let status = report(&context, &set, (&current, &update), history.collisions).await?;
     let complete = status["currentRevision"] == update;
-    if status::differs(&set.status, &status) {
-        let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-        let written =
-            context.client().patch::<Value>(STATEFUL_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
-        gone(written.await.map(drop))?;
-    }
     match acted {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
         acted => acted?,
     }
+    let pods = context::owned(&context.pods, meta);
     let live = |one: &revisions::ControllerRevision| {
         let name = &one.metadata.name;
         *name == update || (!complete && *name == current) || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
     };
     revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
     Ok(plan.again)
+}
+
+/// Writes the status that the pods amount to, and returns it.
+async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), collisions: i64) -> Result<Value, Error> {
+    let meta = &set.metadata;
+    let pods = context::owned(&context.pods, meta);
+    let status = status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
+    if status::differs(&set.status, &status) {
+        let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
+        let written =
+            context.client().patch::<Value>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+        gone(written.await.map(drop))?;
+    }
+    Ok(status)
 }
 
 async fn act(
@@ -156,14 +170,9 @@ async fn act(
     history: &History,
     actions: Vec<Action>,
 ) -> Result<(), Error> {
-    let (mut actions, mut batch) = (actions.into_iter().peekable(), 1);
-    while actions.peek().is_some() {
-        let steps = actions.by_ref().take(batch).map(|action| step(context, set, owner, history, action));
+    for batch in plan::batches(actions, set.spec.pod_management_policy == "Parallel") {
+        let steps = batch.into_iter().map(|action| step(context, set, owner, history, action));
         futures::future::join_all(steps).await.into_iter().collect::<Result<(), _>>()?;
-        // A mistake that concerns all of them, such as a quota that is used up, is not made for each.
-        if set.spec.pod_management_policy == "Parallel" {
-            batch *= 2;
-        }
     }
     Ok(())
 }
@@ -310,9 +319,16 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
             owner.tell(context, EventType::Warning, "ConflictingController", message);
         }
         let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
+        // A claim that a deleted set has just orphaned would go with it after all.
+        let is_orphan = claim.metadata.controller().is_none();
+        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !revisions::stands(context, owner).await? {
+            return Ok(());
+        }
         let version = &claim.metadata.resource_version;
         let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }));
         gone(client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await.map(drop))?;
+        // Else the next look would not know whom the claim goes with.
+        seen(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version)).await;
     }
     Ok(())
 }

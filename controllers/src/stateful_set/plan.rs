@@ -216,5 +216,35 @@ fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Ar
     let room = usize::try_from(allowed - missing).unwrap_or(0);
     let from = seen.set.spec.start() + rolling["partition"].as_i64().unwrap_or(0);
     let candidates = wanted.range(from..).rev().filter_map(|(_, pod)| pod.as_ref()).filter(|pod| is_old(pod) && !leaves(pod));
-    plan.actions.extend(candidates.take(room).map(|pod| Action::Delete(Arc::clone(pod))));
+    // Yet those that are ill count against those that are well, of which one may go if nothing else is missing.
+    let well = wanted.values().flatten().filter(|pod| !seen.is_unavailable(Some(*pod))).count();
+    let ill = seen.set.spec.replicas - i64::try_from(well).unwrap_or(i64::MAX);
+    let mut spare = (allowed - ill).max(i64::from(missing == 0));
+    for pod in candidates.take(room) {
+        spare -= i64::from(!seen.is_unavailable(Some(pod)));
+        if spare < 0 {
+            break;
+        }
+        plan.actions.push(Action::Delete(Arc::clone(pod)));
+    }
+}
+
+/// The steps in groups that are taken at the same time, each only if all before it went well.
+pub fn batches(actions: Vec<Action>, parallel: bool) -> Vec<Vec<Action>> {
+    let (mut all, mut size) = (Vec::<Vec<Action>>::new(), 1_usize);
+    for action in actions {
+        // A pod takes along the claims that name it, so it goes only after they were put right.
+        let waits =
+            |batch: &[Action]| matches!(action, Action::Delete(_)) && batch.iter().any(|one| matches!(one, Action::Repair(_)));
+        if let Some(batch) = all.last_mut().filter(|batch| batch.len() < size && !waits(batch.as_slice())) {
+            batch.push(action);
+            continue;
+        }
+        // A mistake that concerns all of them, such as a quota that is used up, is not made for each.
+        if parallel && !all.is_empty() {
+            size = BURST_MAX.min(size * 2);
+        }
+        all.push(vec![action]);
+    }
+    all
 }

@@ -48,6 +48,6 @@ pub fn status<'a>(
 /// Whether there is anything to write.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let Some(fields) = want.as_object() else { return true };
-    let absent = |value: &Value| value.is_null() || *value == 0;
+    let absent = |value: &Value| value.is_null() || *value == 0 || *value == "";
     fields.iter().any(|(name, value)| have[name] != *value && !(absent(&have[name]) && absent(value)))
 }

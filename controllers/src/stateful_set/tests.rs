@@ -150,6 +150,17 @@ fn updates_go_from_the_highest_down_to_the_partition() {
 }
 
 #[test]
+fn old_pods_that_are_ill_count_against_those_that_are_well() {
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
+    let set = set(4, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
+    let cases =
+        [("0:a+ 1:a+ 2:a+ 3:a+", "-3 -2"), ("0:a 1:a 2:a+ 3:a+", "-3"), ("0:a 1:a+ 2:a+ 3:b", ""), ("0:a 1:a 2:a 3:a", "-3 -2")];
+    for (existing, wanted) in cases {
+        assert_eq!(decide(&set, existing), wanted, "{existing}");
+    }
+}
+
+#[test]
 fn numbers_may_begin_elsewhere_and_strangers_are_left_alone() {
     assert_eq!(decide(&set(2, json!({"ordinals": {"start": 5}})), "5:b+"), "+6:b");
     assert_eq!(ordinal("web", "web-10"), Some(10));
@@ -302,4 +313,73 @@ async fn it_is_told_that_a_pod_was_put_right_and_that_its_claim_is_somebody_else
         let objects = [parallel(1), pod.clone(), claim.clone()];
         assert!(crate::testing::are_told(&[super::start], objects, words).await, "{words}");
     }
+}
+
+/// A ready pod of that set from an earlier template, and its claim, which goes with the pod.
+fn pod_with_claim(name: &str) -> [Value; 2] {
+    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true});
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {
+            "name": name, "namespace": "n", "uid": name, "labels": {"app": "web", POD_NAME: name},
+            "ownerReferences": [set],
+        },
+        "spec": {"containers": [{"name": "a", "image": "i"}]},
+        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": READY}]},
+    });
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": name, "controller": true});
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"accessModes": ["ReadWriteOnce"]},
+        "metadata": {"name": format!("data-{name}"), "namespace": "n", "ownerReferences": [owner]},
+    });
+    [pod, claim]
+}
+
+/// How often a path is asked for while the controller works on these objects.
+async fn asked(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
+    crate::testing::asked_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
+}
+
+const SET_PATH: &str = "/apis/apps/v1/namespaces/n/statefulsets/web";
+
+fn deleted(mut set: Value) -> Value {
+    set["metadata"]["deletionTimestamp"] = json!(READY);
+    set
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_not_replaced_while_its_claim_would_go_with_it() {
+    let objects: Vec<_> = ["web-0", "web-1"].into_iter().flat_map(pod_with_claim).chain([parallel(2)]).collect();
+    let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Conflict", "message": "changed", "code": 409});
+    let refused = vec![("/api/v1/namespaces/n/persistentvolumeclaims/data-web-1", refusal)];
+    let path = "/api/v1/namespaces/n/pods/web-1";
+    assert_eq!(asked(objects.clone(), refused, path).await, 0);
+    assert_ne!(asked(objects, Vec::new(), path).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_set_gets_no_revision_even_if_the_picture_is_older() {
+    let path = "/apis/apps/v1/namespaces/n/controllerrevisions";
+    assert_eq!(asked(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
+    assert_eq!(asked(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_ne!(asked(vec![parallel(1)], Vec::new(), path).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_is_not_handed_to_a_set_that_is_deleted_by_now() {
+    let mut set = parallel(1);
+    kontiki_api::registry::find_kind("apps/v1", "StatefulSet").unwrap().clean(&mut set).unwrap();
+    let mut template = set["spec"]["template"].clone();
+    template["$patch"] = json!("replace");
+    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true});
+    let revision = json!({
+        "apiVersion": "apps/v1", "kind": "ControllerRevision", "revision": 1, "data": {"spec": {"template": template}},
+        "metadata": {"name": "web-a", "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]},
+    });
+    let [mut pod, mut claim] = pod_with_claim("web-0");
+    pod["metadata"]["labels"][REVISION_HASH] = json!("web-a");
+    claim["metadata"]["ownerReferences"] = json!([]);
+    let (objects, path) = (vec![set, revision, pod, claim], "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0");
+    assert_eq!(asked(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_ne!(asked(objects, Vec::new(), path).await, 0);
 }
