@@ -156,9 +156,14 @@ impl Core {
     pub fn peer_of(&self, member: u64) -> Result<PeerClient<Line>, Error> {
         let membership = self.membership()?;
         let url = membership.membership().get_node(&member).ok_or(Error::MemberNotFound)?.url();
+        Ok(self.peer_at(member, url))
+    }
+
+    /// The same, where its URL is known.
+    pub fn peer_at(&self, member: u64, url: &str) -> PeerClient<Line> {
         // Lazy channels spawn tasks where they are made.
         let _entered = self.runtime.enter();
-        Ok(self.network.shared_client(member, url))
+        self.network.shared_client(member, url)
     }
 
     /// Proposes a batch to this member as exactly that leader. False: certainly not in the log.

@@ -9,12 +9,14 @@ use kontiki_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use tokio::time::Instant;
 use tonic::Status;
+use wire_pb::peer_client::PeerClient;
 use wire_pb::proposal::Operation;
 
 use super::core::Core;
 use super::{propose, read_index};
 use crate::auth::Caller;
 use crate::error::Error;
+use crate::raft::traffic::Line;
 
 /// A member is left out that does not answer within this, beyond what hashing may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,8 +72,7 @@ pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, E
     crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)?
 }
 
-async fn hash_of(core: &Core, member: u64, revision: i64, patience: Duration) -> Result<wire_pb::HashResponse, Status> {
-    let mut peer = core.peer_of(member)?;
+async fn hash_of(mut peer: PeerClient<Line>, revision: i64, patience: Duration) -> Result<wire_pb::HashResponse, Status> {
     let answer = tokio::time::timeout(patience, peer.hash(wire_pb::HashRequest { revision })).await;
     Ok(answer.map_err(|_| Error::Timeout)??.into_inner())
 }
@@ -82,9 +83,10 @@ async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     let own = hash(core, core.state.current_revision()).await?;
     let patience = ANSWER_TIMEOUT + begin.elapsed() * SLOWER_MAX;
     let mut answers = vec![(core.member_id, own)];
-    let membership = core.membership()?;
-    for (id, _) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
-        match hash_of(core, *id, own.revision, patience).await {
+    // Consensus names no members in its first moments.
+    let (_, membership) = core.state.applied();
+    for (id, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
+        match hash_of(core.peer_at(*id, peer.url()), own.revision, patience).await {
             Ok(answer) => answers.push((*id, answer)),
             Err(error) => tracing::warn!(member_id = format!("{id:x}"), error = error.message(), "a member is not compared"),
         }
