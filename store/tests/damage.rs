@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Options, Service};
+use kontiki_store::{Options, Service, StartError};
 
 mod common;
 #[path = "common/members.rs"]
@@ -49,9 +49,26 @@ fn put(number: usize) -> pb::PutRequest {
     pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
 }
 
-/// A copy of a member's data in a place of its own: a database that was shut down closes a moment later, and writes by path until then.
+/// Waits until no file below a folder is open: a database closes when its last user lets go of it, and changes files until then.
+async fn closed(folder: &Path) {
+    let is_open = || {
+        let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        open.any(|file| file.starts_with(folder))
+    };
+    let waiting = async {
+        while is_open() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, waiting).await.expect("a member that has ended keeps its files");
+}
+
+/// A copy of a member's data, in the place of the copy before.
 fn copy_beside(whole: &Path) -> PathBuf {
-    let to = tempfile::tempdir_in(whole.parent().unwrap()).unwrap().keep();
+    let to = whole.with_file_name("damaged");
+    if to.exists() {
+        fs::remove_dir_all(&to).unwrap();
+    }
     copy(whole, &to);
     to
 }
@@ -85,10 +102,29 @@ fn tables(folder: &Path) -> Vec<PathBuf> {
     files(folder).into_iter().filter(|file| file.extension().is_some()).collect()
 }
 
-/// Starts a member on damaged files and asks for every key; tells whether the damage was noticed.
+/// Flips a bit in the middle of the largest table.
+fn damage_a_value(folder: &Path) {
+    let largest =
+        tables(folder).into_iter().map(|table| folder.join(table)).max_by_key(|table| fs::metadata(table).unwrap().len());
+    let table = fs::File::options().read(true).write(true).open(largest.unwrap()).unwrap();
+    let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
+    table.read_exact_at(&mut byte, middle).unwrap();
+    table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
+}
+
+/// Starts a member on damaged files and asks for every key; tells whether the damage was noticed. The files are at rest then.
 async fn notices(folder: &Path, ip: std::net::IpAddr) -> bool {
-    let Ok(handle) = Service::start(options(folder, ip)).await else { return true };
-    let member = Running(handle);
+    let is_noticed = refuses(folder, ip).await;
+    closed(folder).await;
+    is_noticed
+}
+
+async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
+    let member = match Service::start(options(folder, ip)).await {
+        Ok(handle) => Running(handle),
+        Err(error @ StartError::Listen { .. }) => panic!("the member before has kept its port: {error}"),
+        Err(_) => return true,
+    };
     if tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().is_err() {
         return true;
     }
@@ -113,6 +149,8 @@ async fn fill(folder: &Path, ip: std::net::IpAddr) {
         member.put(put(number)).await.unwrap();
     }
     member.defragment().await.unwrap();
+    drop(member);
+    closed(folder).await;
     assert!(!tables(folder).is_empty(), "nothing was written into tables");
 }
 
@@ -178,12 +216,7 @@ async fn a_snapshot_carries_no_damage_to_another_member() {
     tokio::time::timeout(3 * DEADLINE, writing).await.unwrap();
     cluster.member(leader).defragment().await.unwrap();
     let folder = cluster.folder.path().join(format!("m{leader}"));
-    let largest =
-        tables(&folder).into_iter().map(|table| folder.join(table)).max_by_key(|table| fs::metadata(table).unwrap().len());
-    let table = fs::File::options().read(true).write(true).open(largest.unwrap()).unwrap();
-    let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
-    table.read_exact_at(&mut byte, middle).unwrap();
-    table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
+    damage_a_value(&folder);
 
     cluster.start_member(behind).await;
     let (damaged, revision) = (cluster.member(leader).clone(), cluster.member(leader).revision());
@@ -203,6 +236,28 @@ async fn a_snapshot_carries_no_damage_to_another_member() {
         let found = healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
         assert_eq!(found.kvs[0].value, value(number));
     }
+}
+
+/// RocksDB may come upon damage by itself, at any moment of a start. Method: a member without a quorum does not get ready, and a
+/// read finds the damage meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_waits_for_a_member_that_has_failed_before_it_was_ready() {
+    let mut cluster = Cluster::start(3).await;
+    // Too few for tables to be merged, which would find the damage sooner.
+    for number in 0..KEYS / 4 {
+        cluster.member(0).put(put(number)).await.unwrap();
+    }
+    cluster.member(0).defragment().await.unwrap();
+    for member in 0..3 {
+        cluster.stop_member(member).await;
+    }
+    let damaged = cluster.folder.path().join("m0");
+    closed(&damaged).await;
+    damage_a_value(&damaged);
+    let member = Running(Service::start(options(&damaged, own_address())).await.unwrap());
+    let all = pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
+    member.range(all).await.unwrap_err();
+    tokio::time::timeout(DEADLINE, member.ready()).await.expect("it is neither ready nor has it failed").unwrap_err();
 }
 
 /// The copy of the log is for etcd's tools alone.

@@ -99,8 +99,6 @@ async fn a_member_joins_votes_and_goes() {
     drop(b);
     joining.initial_cluster_state = ClusterState::New;
     joining.initial_cluster.clear();
-    // A member that was stopped lets go of its clients' port a moment later.
-    drop(until(|| async { tokio::net::TcpListener::bind(second.0).await.ok() }).await);
     let b = start(joining).await;
     assert_eq!(get(&b, "k").await.as_deref(), Some("4"));
 }

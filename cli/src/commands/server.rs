@@ -226,8 +226,7 @@ async fn serve(arguments: Arguments, flags: BTreeMap<String, String>, service_ne
     super::keep_private(&arguments.data_dir);
     if store.is_restored() {
         tokio::select! {
-            _ = store.ready() => {}
-            () = store.failed() => bail!("the store's member has failed"),
+            ready = store.ready() => ready.context("the store's member has failed")?,
             () = cancel.cancelled() => {}
         }
     }

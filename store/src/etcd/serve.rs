@@ -84,7 +84,7 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Ar
         let (keys, routes, pages, meter) = (keys.clone(), routes.clone(), pages.clone(), meter.clone());
         let front =
             Front { serves: listener.serves, keys, request_bytes_max, routes, pages, meter, client: OnceLock::new(), name: None };
-        tokio::spawn(accept(front, listener, config, stop.clone()));
+        handle.core.listeners.spawn(accept(front, listener, config, stop.clone()));
     }
 }
 
@@ -149,8 +149,10 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
     }
     let callers = tls::Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: listener.clear };
     let name_users = front.pages.services().handle.core.options.certificates_name_users;
-    let mut incoming = tls::accept(callers, listener.socket, config, stop.clone());
-    while let Some(Ok(connection)) = incoming.recv().await {
+    let (mut incoming, accepting) = tls::accept(callers, listener.socket, config, stop.clone());
+    front.pages.services().handle.core.listeners.spawn(accepting);
+    // Handshakes that are under way would keep it waiting.
+    while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {
         let mut front = front.clone();
         front.name = connection.common_name().filter(|_| name_users).map(CommonName);
         tokio::spawn(converse(connection, front, stop.clone()));

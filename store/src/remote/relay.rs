@@ -63,7 +63,8 @@ impl Relay {
         builder.http1().timer(TokioTimer::new());
         builder.http2().timer(TokioTimer::new()).initial_stream_window_size(1 << 20).initial_connection_window_size(4 << 20);
         let callers = Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: false };
-        let mut incoming = tls::accept(callers, listener, config, stop.clone());
+        let (mut incoming, accepting) = tls::accept(callers, listener, config, stop.clone());
+        tokio::spawn(accepting);
         while let Some(Ok(connection)) = incoming.recv().await {
             tokio::spawn(converse(builder.clone(), connection, remote.clone(), stop.clone()));
         }

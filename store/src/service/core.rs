@@ -10,6 +10,7 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use wire_pb::peer_client::PeerClient;
 
 use super::callers::Callers;
@@ -76,6 +77,8 @@ pub struct Core {
     pub removed: CancellationToken,
     /// Ends everything.
     pub stop: CancellationToken,
+    /// The tasks that hold the clients' ports.
+    pub listeners: TaskTracker,
     /// Where consensus runs.
     pub runtime: tokio::runtime::Handle,
 }

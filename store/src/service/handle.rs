@@ -35,6 +35,9 @@ pub struct Handle {
 /// Before a request to a leader that just changed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// How long a member that stops waits for its tasks.
+const ENDING_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Whether an operation asks who somebody is, and not for keys.
 fn is_about_the_cluster(operation: &Operation) -> bool {
     matches!(operation, Operation::Auth(_) | Operation::Alarm(_) | Operation::Compact(_) | Operation::LeaseGrant(_))
@@ -51,12 +54,17 @@ impl Handle {
         Self { caller, ..self.clone() }
     }
 
-    /// Waits until this member is part of a cluster that works, or stops.
+    /// Waits until this member is part of a cluster that works.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if it stops or [fails](Self::failed) before.
     pub async fn ready(&self) -> Result<(), Error> {
         let mut ready = self.core.ready.subscribe();
         tokio::select! {
-            ready = ready.wait_for(|ready| *ready) => ready.map(drop).map_err(|_| Error::Stopped),
+            biased;
             () = self.core.stop.cancelled() => Err(Error::Stopped),
+            () = self.failed() => Err(Error::Stopped),
+            ready = ready.wait_for(|ready| *ready) => ready.map(drop).map_err(|_| Error::Stopped),
         }
     }
 
@@ -78,7 +86,7 @@ impl Handle {
         self.core.state.failed().cancelled().await;
     }
 
-    /// Stops the member: no more answers, files closed.
+    /// Stops the member: no more answers, and its ports are free. Its files close when the last handle goes.
     pub async fn shutdown(&self) {
         super::membership::hand_over(&self.core).await;
         self.core.stop.cancel();
@@ -93,8 +101,12 @@ impl Handle {
                 tracing::warn!(%error, "consensus did not end cleanly");
             }
         }
-        let closing = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(Duration::from_secs(5)));
+        let closing = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(ENDING_TIMEOUT));
         drop(closing.await);
+        self.core.listeners.close();
+        if tokio::time::timeout(ENDING_TIMEOUT, self.core.listeners.wait()).await.is_err() {
+            tracing::warn!("the clients' ports are not closed yet");
+        }
     }
 
     /// The address on which clients are served.

@@ -126,7 +126,9 @@ fn serve_peers(core: &Arc<Core>, raft: &Raft, peers: Vec<Entrance>, budget: &Arc
             Entrance::Socket(bound, config) => {
                 let from_their_address = core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
                 let callers = tls::Callers { kind: "peer", are_members: true, from_their_address, may_be_clear: false };
-                tls::accept(callers, bound.listen().map_err(failed)?, config, core.stop.clone())
+                let (incoming, accepting) = tls::accept(callers, bound.listen().map_err(failed)?, config, core.stop.clone());
+                tokio::spawn(accepting);
+                incoming
             }
             Entrance::Streams(streams) => streams,
         };

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::callers::Callers;
 use super::consensus::Consensus;
@@ -375,6 +376,7 @@ fn open(
             ready: watch::Sender::new(false),
             removed,
             stop: CancellationToken::new(),
+            listeners: TaskTracker::new(),
             runtime,
         };
         Ok((Arc::new(core), Queues { proposals, confirmations, transcript }))

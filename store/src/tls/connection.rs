@@ -171,17 +171,17 @@ pub(super) struct Caller {
     pub(super) address: Option<IpAddr>,
 }
 
-/// Accepts connections in a task of its own, so that a slow handshake holds up nobody.
-#[must_use]
+/// The connections that come in, and the work that accepts them: it holds the socket until `stop`, or until nobody takes them. Each
+/// handshake is a task of its own, so that a slow one holds up nobody.
 pub fn accept(
     callers: Callers,
     listener: Listener,
     config: Option<Arc<ServerConfig>>,
     stop: tokio_util::sync::CancellationToken,
-) -> mpsc::Receiver<std::io::Result<Connection>> {
+) -> (mpsc::Receiver<std::io::Result<Connection>>, impl Future<Output = ()> + Send) {
     let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
     let acceptor = config.map(TlsAcceptor::from);
-    tokio::spawn(async move {
+    let accepting = async move {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -216,8 +216,8 @@ pub fn accept(
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
-    });
-    receiver
+    };
+    (receiver, accepting)
 }
 
 /// Whether the other side begins with a handshake. One that says nothing gets to hear what a handshake says of that.

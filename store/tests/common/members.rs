@@ -25,16 +25,6 @@ pub struct Cluster {
     pub quota_bytes: u64,
 }
 
-/// A member that was stopped lets go of its clients' port a moment later.
-async fn free(address: SocketAddr) {
-    let waiting = async {
-        while tokio::net::TcpListener::bind(address).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, waiting).await.unwrap();
-}
-
 impl Cluster {
     pub async fn start(size: usize) -> Self {
         let mut cluster = Self::planned(size);
@@ -70,7 +60,6 @@ impl Cluster {
         options.quota_bytes = self.quota_bytes;
         options.flush_entries = 50;
         options.keep_entries = 50;
-        free(client).await;
         self.members[member] = Some(Running(Service::start(options).await?));
         Ok(())
     }
