@@ -79,8 +79,9 @@ pub const LOOKUPS_BYTES_MAX: usize = 128 * 1024;
 /// Bytes of one message between peers: a batch of large entries fits.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Bytes of the entries in one append, unless one entry alone has more: a follower that lacks many large ones gets them in several.
-pub const APPEND_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Bytes of the entries in one append, unless one entry alone has more: a follower that lacks many large ones gets them in several,
+/// and the writes of others get their turn between them. etcd's is the same.
+pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
 
 /// Bytes of one part of a snapshot's file.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;

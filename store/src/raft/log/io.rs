@@ -237,9 +237,8 @@ impl Memory {
 
     /// Entries of an interval, or the first index in memory if it begins before that.
     pub fn read(&self, start: u64, end: u64) -> Result<Vec<Entry>, u64> {
-        let next = self.last.map_or(0, |last| last.index + 1);
-        let first = self.tail.front().map_or(next, |entry| entry.log_id.index);
-        if start >= end || start >= next {
+        let first = self.first();
+        if start >= end || start >= self.next() {
             return Ok(vec![]);
         }
         let Some(skip) = start.checked_sub(first) else {
@@ -248,6 +247,15 @@ impl Memory {
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let count = usize::try_from(end - start).unwrap_or(usize::MAX);
         Ok(self.tail.iter().skip(skip).take(count).cloned().collect())
+    }
+
+    /// The index from which on entries are in memory.
+    pub fn first(&self) -> u64 {
+        self.tail.front().map_or(self.next(), |entry| entry.log_id.index)
+    }
+
+    fn next(&self) -> u64 {
+        self.last.map_or(0, |last| last.index + 1)
     }
 
     fn cut(&mut self, from: u64) {

@@ -83,6 +83,56 @@ impl LogStore {
         self.shared.device.read(start, end)?.into_iter().map(entry).collect()
     }
 
+    /// Reads from an index on: in place what is in memory, the rest on a thread apart. A follower that is far behind takes appends as fast as
+    /// they are made, so whoever made them in place would never give way to the writes of others.
+    async fn reading(
+        &self,
+        start: u64,
+        read: impl FnOnce(&Self) -> Result<Vec<Entry>, IoError> + Send + 'static,
+    ) -> Result<Vec<Entry>, IoError> {
+        if start >= self.shared.memory.lock().first() {
+            return read(self);
+        }
+        let log = self.clone();
+        crate::blocking::run(move || read(&log)).await.map_err(IoError::other)?
+    }
+
+    /// Entries from one index up to before another, wherever they are. Blocks for those that are not in memory.
+    fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
+        let cached = self.shared.memory.lock().read(start, end);
+        // The range may begin before what is kept in memory: older entries are on disk for sure.
+        cached.or_else(|first_cached| {
+            let mut entries = self.read(start, end.min(first_cached))?;
+            if end > first_cached {
+                let rest = self.shared.memory.lock().read(first_cached, end);
+                // Evicted meanwhile, so it is on disk by now.
+                entries.extend(rest.or_else(|_| self.read(first_cached, end))?);
+            }
+            Ok(entries)
+        })
+    }
+
+    /// As many of them as one append takes; none unless the first is there.
+    fn append_from(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
+        let (mut fitting, mut bytes) = (Vec::new(), 0);
+        let mut next = start;
+        while next < end {
+            let found = self.entries(next, end.min(next + ENTRIES_READ))?;
+            if found.first().is_none_or(|first| first.log_id.index != next) {
+                break;
+            }
+            for entry in found {
+                bytes += payload_bytes(&entry);
+                if bytes > APPEND_BYTES_MAX && !fitting.is_empty() {
+                    return Ok(fitting);
+                }
+                next = entry.log_id.index + 1;
+                fitting.push(entry);
+            }
+        }
+        Ok(fitting)
+    }
+
     async fn wait(&self, command: impl FnOnce(io::Done) -> Command) -> Result<(), IoError> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.shared.writer.send(command(io::Done::Signal(sender))).await?;
@@ -105,23 +155,7 @@ impl RaftLogReader<Config> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        let cached = self.shared.memory.lock().read(start, end);
-        match cached {
-            Ok(entries) => Ok(entries),
-            // The range begins before what is kept in memory: older entries are on disk for sure.
-            Err(first_cached) => {
-                let mut entries = self.read(start, end.min(first_cached))?;
-                if end > first_cached {
-                    let rest = self.shared.memory.lock().read(first_cached, end);
-                    entries.extend(match rest {
-                        Ok(rest) => rest,
-                        // Evicted meanwhile, so it is on disk by now.
-                        Err(_) => self.read(first_cached, end)?,
-                    });
-                }
-                Ok(entries)
-            }
-        }
+        self.reading(start, move |log| log.entries(start, end)).await
     }
 
     /// What replication sends after its `start - 1`: nothing at all where the entry at `start` has been
@@ -129,23 +163,7 @@ impl RaftLogReader<Config> for LogStore {
     /// of an empty answer it makes a heartbeat, and the follower's reply leads to a snapshot. Never more than a follower takes
     /// in one message.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let (mut fitting, mut bytes) = (Vec::new(), 0);
-        let mut next = start;
-        while next < end {
-            let found = self.try_get_log_entries(next..end.min(next + ENTRIES_READ)).await?;
-            if found.first().is_none_or(|first| first.log_id.index != next) {
-                break;
-            }
-            for entry in found {
-                bytes += payload_bytes(&entry);
-                if bytes > APPEND_BYTES_MAX && !fitting.is_empty() {
-                    return Ok(fitting);
-                }
-                next = entry.log_id.index + 1;
-                fitting.push(entry);
-            }
-        }
-        Ok(fitting)
+        self.reading(start, move |log| log.append_from(start, end)).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, IoError> {

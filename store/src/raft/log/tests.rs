@@ -66,11 +66,30 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
+/// Consensus has one thread on a small machine, and a follower that is far behind asks for append after append.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn who_reads_old_entries_gives_way_to_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut log = open(folder.path()).unwrap();
+    log.blocking_append((0..10).map(entry)).await.unwrap();
+    drop(log);
+    let mut log = reopen(folder.path());
+    let replication = tokio::spawn(async move {
+        let other = tokio::spawn(async {});
+        for _ in 0..1000 {
+            assert_eq!(log.limited_get_log_entries(0, 10).await.unwrap().len(), 10);
+        }
+        other.is_finished()
+    });
+    assert!(replication.await.unwrap());
+}
+
 #[tokio::test]
 async fn an_append_has_no_more_than_a_follower_takes() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path()).unwrap();
-    let large = |index| Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 1 << 20].into())), ..entry(index) };
+    let bytes = APPEND_BYTES_MAX / 4;
+    let large = |index| Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; bytes].into())), ..entry(index) };
     log.blocking_append((0..10).map(large)).await.unwrap();
     log.blocking_append((10..60).map(entry)).await.unwrap();
     let mut sent = Vec::new();
