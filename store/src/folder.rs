@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// One that is there is synced too, for whoever made it may have died before; that fails silently only where the folder
 /// above may not be read.
 pub fn make(folder: &Path) -> io::Result<()> {
-    let above = folder.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above });
+    let above = above(folder);
     let create = || DirBuilder::new().mode(0o700).create(folder);
     let made = match create() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -31,6 +31,12 @@ pub fn make(folder: &Path) -> io::Result<()> {
         Err(error) if !is_new && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
+}
+
+/// The folder that has the name of a file, or of another folder.
+#[must_use]
+pub fn above(path: &Path) -> Option<&Path> {
+    path.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above })
 }
 
 /// A folder that goes with this, unless it was moved away.

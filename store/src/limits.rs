@@ -91,6 +91,3 @@ pub const CLIENT_ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// Watches on one stream.
 pub const WATCHES_PER_STREAM_MAX: usize = 10_000;
-
-/// Bytes of a watch response, where the client asked for fragments.
-pub const WATCH_FRAGMENT_BYTES: usize = 1536 * 1024;

@@ -260,6 +260,22 @@ async fn nobody_waits_for_a_member_that_has_failed_before_it_was_ready() {
     tokio::time::timeout(DEADLINE, member.ready()).await.expect("it is neither ready nor has it failed").unwrap_err();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_begins_anew_does_not_take_the_log_that_it_finds_on_another_disk() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let start = |data: &str| {
+        Service::start(Options { log_dir: Some(folder.path().join("log")), ..options(&folder.path().join(data), ip) })
+    };
+    let first = Running(start("first").await.unwrap());
+    tokio::time::timeout(DEADLINE, first.ready()).await.unwrap().unwrap();
+    drop(first);
+    closed(folder.path()).await;
+    assert!(matches!(start("second").await.map(Running), Err(StartError::LogOfAnother(_))));
+    closed(folder.path()).await;
+    let again = Running(start("first").await.unwrap());
+    tokio::time::timeout(DEADLINE, again.ready()).await.unwrap().unwrap();
+}
+
 /// The copy of the log is for etcd's tools alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_starts_without_a_place_for_the_copy_of_its_log() {

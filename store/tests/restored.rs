@@ -107,6 +107,32 @@ async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
     members
 }
 
+/// Waits for alarms that name a member.
+async fn named(member: &Running) -> Vec<pb::AlarmMember> {
+    loop {
+        let mut alarms = member.alarm(pb::AlarmRequest::default()).await.unwrap();
+        // Nobody is blamed while only two answer.
+        alarms.retain(|alarm| alarm.member_id != 0);
+        if !alarms.is_empty() {
+            return alarms;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_compared_once_something_is_compacted() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
+    members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
+    let running = start(&members).await;
+    let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
+    assert_eq!(running[0].alarm(pb::AlarmRequest::default()).await, Ok(vec![]), "nothing was compacted since they started");
+    running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
+    assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
     for oddity in ODDITIES {
@@ -114,19 +140,8 @@ async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
         let mut members = with_an_odd_one(folder.path(), oddity).await;
         members.iter_mut().for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
         let running = start(&members).await;
-        let named = async {
-            loop {
-                let mut alarms = running[0].alarm(pb::AlarmRequest::default()).await.unwrap();
-                // Nobody is blamed while only two answer.
-                alarms.retain(|alarm| alarm.member_id != 0);
-                if !alarms.is_empty() {
-                    return alarms;
-                }
-                tokio::task::yield_now().await;
-            }
-        };
         let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
-        assert_eq!(tokio::time::timeout(DEADLINE, named).await, Ok(vec![alarm]), "{oddity:?}");
+        assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]), "{oddity:?}");
         assert_eq!(running[0].put(put("more")).await, Err(Error::Corrupt));
     }
 }

@@ -206,3 +206,24 @@ async fn whoever_is_given_an_empty_password_has_none() {
         assert_eq!(refused.unwrap_err().message(), Error::AuthFailed.to_string());
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_password_is_changed_by_its_hash_alone() {
+    // Of `U*U`, in base64.
+    const HASH: &str = "JDJiJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
+    let folder = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let mut auth = AuthClient::new(way.clone());
+    begin_users(&way).await;
+    let token = token(&way).await;
+    let change = |hash: &str| {
+        let (name, hashed_password) = ("root".to_owned(), hash.to_owned());
+        with_token(&token, pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
+    };
+    let login = |password: &str| pb::AuthenticateRequest { name: "root".into(), password: password.into() };
+    assert_eq!(auth.user_change_password(change("$2a$")).await.unwrap_err().code(), tonic::Code::Unknown);
+    auth.authenticate(login("secret")).await.unwrap();
+    auth.user_change_password(change(HASH)).await.unwrap();
+    auth.authenticate(login("U*U")).await.unwrap();
+    assert_eq!(auth.authenticate(login("secret")).await.unwrap_err().message(), Error::AuthFailed.to_string());
+}

@@ -206,9 +206,10 @@ async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_valu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
     let folder = tempfile::tempdir().unwrap();
-    let member = alone::member(&folder).await;
+    // A fragment may have half a MiB more than a request.
+    let member = alone::member_with(&folder, |options| options.request_bytes_max = 400 << 10).await;
     for number in 0..5 {
-        put(&member, &format!("k/{number}"), 600 << 10).await;
+        put(&member, &format!("k/{number}"), 350 << 10).await;
     }
     let wanted = |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
     let (mut in_parts, mut whole) = (Stream::of(&member, wanted(true)).await, Stream::of(&member, wanted(false)).await);
@@ -246,6 +247,21 @@ async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
     stream.ask(RequestUnion::CreateRequest(from(revision)));
     assert!(stream.next().await.created);
     assert_eq!(revisions(&stream.next().await), [revision]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
+    stream.ask(RequestUnion::CreateRequest(watch("more", "")));
+    let refused = stream.next().await;
+    assert_eq!((refused.canceled, refused.cancel_reason.as_str()), (true, "too many watches on one stream: it takes 10000"));
+    stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
+    assert!(stream.next().await.canceled);
+    stream.ask(RequestUnion::CreateRequest(watch("more", "")));
+    let begun = stream.next().await;
+    assert!(begun.created && !begun.canceled, "{begun:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

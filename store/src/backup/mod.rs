@@ -32,6 +32,7 @@ use crate::raft::types::Entry;
 use crate::service::identity::{self, Begin};
 use crate::service::{Options, StartError};
 use crate::state::database::{Database, StateError};
+use crate::state::places;
 use crate::state::rocks::Budget;
 
 pub(crate) use self::hash::Hashes;
@@ -190,13 +191,11 @@ fn fill_state(
     bump: Option<i64>,
     begin: impl FnOnce(&describe::Described) -> Result<(Begin, Vec<Entry>), BackupError>,
 ) -> Result<Begin, BackupError> {
-    let database = Database::open(&state.join("state-0"), &Budget::new(ROCKSDB_BYTES))?;
+    let database = Database::open(&state.join(places::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
     let (begin, missing) = begin(&read(file, &database)?)?;
     crate::state::restore::prepare(&database, &begin, bump)?;
     crate::state::restore::catch_up(&database, missing)?;
     drop(database);
-    std::fs::write(state.join("CURRENT"), "state-0")?;
-    File::open(state.join("CURRENT"))?.sync_all()?;
-    File::open(state)?.sync_all()?;
+    places::finish(state)?;
     Ok(begin)
 }

@@ -1,7 +1,7 @@
 //! The client's side: asks a member for a snapshot and writes it to a file.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -40,7 +40,7 @@ impl Client {
                 writing.write_all(&part.blob)?;
             }
             writing.sync_all()?;
-            Ok(std::fs::rename(&partial, file)?)
+            keep(Path::new(&partial), file)
         };
         let written = writing.await;
         if written.is_err() {
@@ -77,5 +77,44 @@ impl Client {
             tls = tls.domain_name(host);
         }
         Ok(endpoint.tls_config(tls)?)
+    }
+}
+
+/// Gives what was received its name, if it is whole: the last good snapshot may have that name.
+fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
+    super::check_hash(&mut File::open(partial)?)?;
+    std::fs::rename(partial, file)?;
+    let Some(folder) = crate::folder::above(file) else { return Ok(()) };
+    // Snapshots also go into folders that may only be written to, and onto filesystems that sync none.
+    let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
+    match File::open(folder).and_then(|folder| folder.sync_all()) {
+        Err(error) if cannot.contains(&error.kind()) => Ok(()),
+        synced => Ok(synced?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sha2::{Digest, Sha256};
+
+    use super::*;
+
+    #[test]
+    fn only_a_whole_snapshot_takes_the_place_of_the_one_before() {
+        let folder = tempfile::tempdir().unwrap();
+        let (partial, file) = (folder.path().join("s.db.part"), folder.path().join("s.db"));
+        std::fs::write(&file, "good").unwrap();
+        let mut whole = vec![7_u8; 1024];
+        let sum: [u8; 32] = Sha256::digest(&whole).into();
+        whole.extend(sum);
+        for length in [0, 512 + 32, 1024] {
+            std::fs::write(&partial, &whole[..length]).unwrap();
+            assert!(keep(&partial, &file).is_err(), "{length}");
+            assert_eq!(std::fs::read(&file).unwrap(), b"good");
+        }
+        std::fs::write(&partial, &whole).unwrap();
+        keep(&partial, &file).unwrap();
+        assert_eq!(std::fs::read(&file).unwrap(), whole);
     }
 }

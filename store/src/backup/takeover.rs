@@ -17,7 +17,8 @@ pub(super) const LEFT: &str = "member";
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     let left = options.data_dir.join(LEFT);
     let path = left.join("snap/db");
-    if !path.exists() {
+    // What may not be looked at is not nothing: the member would begin empty, and stay so.
+    if !path.try_exists()? {
         return Ok(false);
     }
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
@@ -46,12 +47,19 @@ fn begin(described: &Described, log: &wal::Log) -> Result<(Begin, Vec<Entry>), B
         return Err(BackupError::Foreign("its database and its log are of different members"));
     }
     let behind = |last| BackupError::Behind { applied: described.index, last };
-    // A snapshot that came from another member and has not taken the database's place, or a log without what comes next.
+    // A snapshot that came from another member and has not taken the database's place, or a log that lacks entries.
     if log.snapshot > described.index {
         return Err(behind(log.snapshot));
     }
-    if let Some(first) = log.entries.first().filter(|first| first.index > described.index + 1) {
-        return Err(behind(first.index));
+    let mut reached = described.index;
+    for entry in &log.entries {
+        if entry.index > reached.saturating_add(1) {
+            return Err(behind(entry.index));
+        }
+        reached = entry.index;
+    }
+    if log.committed > reached {
+        return Err(behind(log.committed));
     }
     let missing = missing::entries(log, described.members.len() == 1).map_err(behind)?;
     Ok((Begin { cluster_id: log.cluster_id, member_id: log.member_id, members: described.members.clone() }, missing))
@@ -66,10 +74,11 @@ mod tests {
     use kontiki_proto::mvccpb::KeyValue;
     use prost::Message;
 
-    use super::super::{ROCKSDB_BYTES, bolt, version};
+    use super::super::{ROCKSDB_BYTES, bolt, fill_state, version};
     use super::*;
     use crate::service::identity;
     use crate::state::database::Database;
+    use crate::state::places;
     use crate::state::rocks::Budget;
 
     /// Fields of requests.
@@ -139,5 +148,39 @@ mod tests {
             "the log has more than the database"
         );
         assert_eq!(memory.membership.membership().get_node(&17).unwrap().urls, ["http://a:2380"]);
+    }
+
+    #[test]
+    fn a_log_that_lacks_entries_in_its_middle_or_at_its_end_is_refused() {
+        let described = Described { index: 8, members: [(1, Default::default())].into(), ..Described::default() };
+        let log = |indexes: &[u64], committed| {
+            let entries = indexes.iter().map(|index| wal::Entry { index: *index, ..wal::Entry::default() }).collect();
+            wal::Log { member_id: 1, cluster_id: 2, snapshot: 0, committed, entries }
+        };
+        assert!(begin(&described, &log(&[9, 10, 11], 11)).is_ok());
+        assert!(begin(&described, &log(&[], 8)).is_ok());
+        assert!(matches!(begin(&described, &log(&[9, 11], 11)), Err(BackupError::Behind { applied: 8, last: 11 })));
+        assert!(matches!(begin(&described, &log(&[9, 10], 11)), Err(BackupError::Behind { applied: 8, last: 11 })));
+    }
+
+    #[test]
+    fn data_that_cannot_be_looked_at_is_not_taken_for_none() {
+        let folder = tempfile::tempdir().unwrap();
+        // A link to itself stops root too.
+        std::os::unix::fs::symlink(LEFT, folder.path().join(LEFT)).unwrap();
+        let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
+        assert!(matches!(take_over(&options), Err(BackupError::Io(_))));
+    }
+
+    #[test]
+    fn no_member_starts_with_a_state_whose_filling_broke_off() {
+        let folder = tempfile::tempdir().unwrap();
+        left(folder.path(), LEASE_ENDED);
+        let (file, state) = (File::open(folder.path().join(LEFT).join("snap/db")).unwrap(), folder.path().join("state"));
+        std::fs::create_dir(&state).unwrap();
+        // Nobody tidies up, as after a crash.
+        assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));
+        assert!(places::current(&state).unwrap_err().is_damage());
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kontiki_proto::authpb::{self, permission::Type};
 use kontiki_proto::etcdserverpb as pb;
@@ -133,8 +134,9 @@ impl pb::auth_server::Auth for Services {
         let handle = self.of(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        // Unlike with a new user, an empty one is none: nobody logs in by it any more.
-        request.hashed_password = if password.is_empty() { String::new() } else { self.hash(password).await? };
+        // Unlike with a new user, an empty one leaves it to the hash that is given: without any, nobody logs in any more.
+        request.hashed_password =
+            if password.is_empty() { given_hash(&request.hashed_password)? } else { self.hash(password).await? };
         let header = handle.auth_change(Change::UserChangePassword(request)).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header: Some(header) }))
     }
@@ -213,6 +215,12 @@ impl Services {
 /// What the role `root` permits, as etcd writes it: all keys.
 fn everything() -> authpb::Permission {
     authpb::Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end: Bytes::from_static(b"\0") }
+}
+
+/// A hash that a client has made itself, and sends in base64.
+fn given_hash(text: &str) -> Result<String, Status> {
+    let refused = |_| Status::unknown("auth: authentication failed, password was given for no password user");
+    Ok(String::from_utf8_lossy(&BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(refused)?).into_owned())
 }
 
 /// bcrypt is slow on purpose.

@@ -47,7 +47,7 @@ const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) struct WatchServer {
     pub(super) services: Services,
-    /// Bytes that a request has at most.
+    /// Bytes that a request has at most, and so a fragment.
     pub(super) bytes_max: usize,
 }
 
@@ -85,7 +85,7 @@ impl WatchServer {
         let (services, shown) = (self.services.clone(), Shown::of(&request));
         let handle = services.handle.clone();
         let (pieces, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
-        let outgoing = Outgoing::new(pieces, handle.served().clone());
+        let outgoing = Outgoing::new(pieces, self.bytes_max, handle.served().clone());
         let counted = Counted::new(&handle.served().watch_streams);
         let session = Session {
             services,
@@ -272,9 +272,11 @@ impl Session {
         if !range_end.is_empty() && range_end != *b"\0".as_slice() && key >= range_end {
             return Some("mvcc: watcher range is empty".to_owned());
         }
-        let taken = create.watch_id != 0 && self.has(create.watch_id);
-        (taken || self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX)
-            .then(|| "mvcc: duplicate watch ID provided on the WatchStream".to_owned())
+        if create.watch_id != 0 && self.has(create.watch_id) {
+            return Some("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+        }
+        (self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX)
+            .then(|| format!("too many watches on one stream: it takes {WATCHES_PER_STREAM_MAX}"))
     }
 
     fn has(&self, id: i64) -> bool {

@@ -5,11 +5,12 @@ use std::future::Future;
 use bytes::{Bytes, BytesMut};
 use kontiki_proto::etcdserverpb as pb;
 use prometheus_client::metrics::gauge::Gauge;
+use prost::Message;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tonic::Status;
 
 use super::reply::put_message;
-use crate::limits::{WATCH_FRAGMENT_BYTES, WATCH_PIECE_BYTES};
+use crate::limits::WATCH_PIECE_BYTES;
 use crate::metrics::served::{Counted, Served};
 use crate::room;
 use crate::watch::{History, Lost, Position};
@@ -68,6 +69,8 @@ impl Told {
 /// Messages on their way out. They gather until they are worth a piece, or until there is no more to say.
 pub(super) struct Outgoing {
     pieces: mpsc::Sender<Result<Bytes, Status>>,
+    /// Bytes that a fragment stays below, unless one event alone has more.
+    fragment_bytes: usize,
     gathered: Vec<u8>,
     /// Events among them.
     events: i64,
@@ -77,8 +80,8 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(pieces: mpsc::Sender<Result<Bytes, Status>>, served: Served) -> Self {
-        Self { pieces, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
+    pub(super) fn new(pieces: mpsc::Sender<Result<Bytes, Status>>, fragment_bytes: usize, served: Served) -> Self {
+        Self { pieces, fragment_bytes, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
     }
 
     /// Until the client goes.
@@ -99,7 +102,9 @@ impl Outgoing {
     /// Tells a watch of events; in fragments, where it asked for them.
     pub(super) async fn tell(&mut self, head: pb::WatchResponse, told: &Told, fragment: bool) -> Result<(), Gone> {
         self.events += i64::try_from(told.count()).unwrap_or(i64::MAX);
-        let mut parts = told.parts(if fragment { WATCH_FRAGMENT_BYTES } else { usize::MAX }).peekable();
+        let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
+        let bytes_max = if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };
+        let mut parts = told.parts(bytes_max).peekable();
         while let Some(part) = parts.next() {
             let fragment = parts.peek().is_some();
             self.put(&pb::WatchResponse { fragment, ..head.clone() }, part).await?;

@@ -215,9 +215,10 @@ impl Core {
         // decided already.
         let index = self.confirm_as_leader().await?;
         self.wait_applied(index).await?;
-        if self.state.lease(request.id).is_none() {
+        self.stop.run_until_cancelled(self.lessor.noted(lease.ttl)).await.ok_or(Error::Stopped)?;
+        let Some(lease) = self.state.lease(request.id) else {
             return Ok(Default::default());
-        }
+        };
         if request.renew && lease.remaining > 0 {
             // Otherwise the next leader would end it too early.
             let noted = wire_pb::lease_checkpoint::Remaining { id: request.id, seconds: 0 };

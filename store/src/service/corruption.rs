@@ -72,21 +72,26 @@ pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, E
     crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)?
 }
 
-async fn hash_of(mut peer: PeerClient<Line>, revision: i64, patience: Duration) -> Result<wire_pb::HashResponse, Status> {
-    let answer = tokio::time::timeout(patience, peer.hash(wire_pb::HashRequest { revision })).await;
-    Ok(answer.map_err(|_| Error::Timeout)??.into_inner())
+/// Waits for another member to do what took this one so long.
+async fn with_patience<T>(took: Duration, answer: impl Future<Output = T>) -> Result<T, Error> {
+    tokio::time::timeout(ANSWER_TIMEOUT + took * SLOWER_MAX, answer).await.map_err(|_| Error::Timeout)
+}
+
+async fn hash_of(mut peer: PeerClient<Line>, revision: i64, took: Duration) -> Result<wire_pb::HashResponse, Status> {
+    let answer = with_patience(took, peer.hash(wire_pb::HashRequest { revision })).await?;
+    Ok(answer?.into_inner())
 }
 
 /// What this member and all that answer hold at this one's revision. They hash one after the other, so that a quorum is at rest.
 async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     let begin = Instant::now();
     let own = hash(core, core.state.current_revision()).await?;
-    let patience = ANSWER_TIMEOUT + begin.elapsed() * SLOWER_MAX;
+    let took = begin.elapsed();
     let mut answers = vec![(core.member_id, own)];
     // Consensus names no members in its first moments.
     let (_, membership) = core.state.applied();
     for (id, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
-        match hash_of(core.peer_at(*id, peer.url()), own.revision, patience).await {
+        match hash_of(core.peer_at(*id, peer.url()), own.revision, took).await {
             Ok(answer) => answers.push((*id, answer)),
             Err(error) => tracing::warn!(member_id = format!("{id:x}"), error = error.message(), "a member is not compared"),
         }
@@ -178,5 +183,13 @@ mod tests {
         check(&[(7, 5, 5), (7, 4, 4), (7, 5, 5)], Some(6), &[2]);
         check(&[(7, 5, 5), (7, 5, 7), (7, 5, 8)], Some(6), &[1]);
         check(&[(7, 5, 5), (7, 5, 7), (7, 5, 8)], None, &[]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn others_may_take_the_longer_to_hash_the_longer_this_member_took() {
+        for (own, other, is_compared) in [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)] {
+            let answer = with_patience(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
+            assert_eq!(answer.is_ok(), is_compared, "{other} s beside {own} s");
+        }
     }
 }

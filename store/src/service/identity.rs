@@ -63,7 +63,8 @@ fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
 
 /// Writes the identity of a member whose cluster begins. Until [`begun`] its next start begins it once more.
 pub fn begin(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
-    let noted = std::fs::write(data_dir.join(BEGINNING), b"");
+    // On the disk before the identity is: with that alone it would wait for a cluster that nobody begins.
+    let noted = note(data_dir, BEGINNING);
     noted.map_err(|source| StartError::Io { what: "cannot write that this member begins".to_owned(), source })?;
     write(data_dir, begin)
 }
@@ -76,8 +77,14 @@ pub fn begun(data_dir: &Path) {
 
 /// Notes that the member has a log.
 pub fn note_log(data_dir: &Path) -> Result<(), StartError> {
-    let noted = std::fs::write(data_dir.join(LOGGING), b"").and_then(|()| std::fs::File::open(data_dir)?.sync_all());
+    let noted = note(data_dir, LOGGING);
     noted.map_err(|source| StartError::Io { what: "cannot write that this member has a log".to_owned(), source })
+}
+
+/// Makes a file that says something by being there, also after a power cut.
+fn note(data_dir: &Path, name: &str) -> std::io::Result<()> {
+    std::fs::write(data_dir.join(name), b"")?;
+    std::fs::File::open(data_dir)?.sync_all()
 }
 
 /// Whether it has had one: without it, it would forget for whom it has voted and what it has acknowledged.

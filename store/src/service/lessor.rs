@@ -10,6 +10,7 @@ use kontiki_proto::kontiki::store::v1::lease_checkpoint::Remaining;
 use kontiki_proto::kontiki::store::v1::proposal::Operation;
 use kontiki_proto::kontiki::store::v1::{LeaseCheckpoint, LeaseRevoke};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::core::Core;
@@ -34,6 +35,8 @@ pub struct Lessor {
     deadlines: Mutex<BTreeMap<Grant, Instant>>,
     /// Under which leader they count.
     under: Mutex<Option<LeaderId>>,
+    /// Whether times that were read off the deadlines are on their way through the log.
+    noting: watch::Sender<bool>,
 }
 
 impl Lessor {
@@ -77,18 +80,31 @@ impl Lessor {
         deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
     }
 
-    /// What a new leader should know of long leases: those of which a part is over.
-    pub fn checkpoints(&self, leases: &[(Grant, i64, i64)], now: Instant) -> Vec<Remaining> {
+    /// What a new leader should know of long leases: those of which a part is over, in as many notes as that takes.
+    pub fn checkpoints(&self, leases: &[(Grant, i64, i64)], now: Instant) -> Vec<LeaseCheckpoint> {
         let deadlines = self.deadlines.lock();
         let note = |(lease, ttl, noted): &(Grant, i64, i64)| {
             let left = deadlines.get(lease)?.saturating_duration_since(now);
             // Rounded up: never early.
             let seconds = i64::try_from(left.as_secs()).unwrap_or(i64::MAX).saturating_add(1).min(*ttl);
-            let long = *ttl > i64::try_from(CHECKPOINT_INTERVAL.as_secs()).unwrap_or(i64::MAX);
-            (long && seconds < *noted && !left.is_zero()).then_some(Remaining { id: lease.0, seconds })
+            (is_long(*ttl) && seconds < *noted && !left.is_zero()).then_some(Remaining { id: lease.0, seconds })
         };
-        leases.iter().filter_map(note).take(CHECKPOINTS_MAX).collect()
+        let all: Vec<Remaining> = leases.iter().filter_map(note).collect();
+        all.chunks(CHECKPOINTS_MAX).map(|some| LeaseCheckpoint { leases: some.to_vec() }).collect()
     }
+
+    /// Waits until no note is under way that may say how little a lease of so many seconds had left before it was renewed. That takes as
+    /// long as a write may.
+    pub async fn noted(&self, ttl: i64) {
+        if is_long(ttl) {
+            drop(self.noting.subscribe().wait_for(|noting| !noting).await);
+        }
+    }
+}
+
+/// Whether the time of a lease of so many seconds is ever noted.
+fn is_long(ttl: i64) -> bool {
+    seconds(ttl) > CHECKPOINT_INTERVAL
 }
 
 fn seconds(ttl: i64) -> Duration {
@@ -128,19 +144,42 @@ pub async fn run(core: Arc<Core>) {
 
 /// Notes in the log what long leases have left.
 async fn note(core: &Core, leader: LeaderId) {
-    let leases = core.lessor.checkpoints(&core.state.leases(), Instant::now());
-    if leases.is_empty() {
-        return;
-    }
-    let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { leases });
-    if let Err(error) = super::propose::submit_under(core, leader, operation).await {
+    core.lessor.noting.send_replace(true);
+    let notes = core.lessor.checkpoints(&core.state.leases(), Instant::now());
+    let submit = |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
+    let submitted: Vec<_> = notes.into_iter().map(submit).collect();
+    let failed = futures::future::join_all(submitted).await.into_iter().find_map(Result::err);
+    core.lessor.noting.send_replace(false);
+    if let Some(error) = failed {
         tracing::debug!(%error, "what leases have left is not noted yet");
     }
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_proto::etcdserverpb as pb;
+
     use super::*;
+    use crate::kv::Kv;
+    use crate::{Options, Service};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lease_that_is_renewed_while_its_time_is_noted_has_all_of_it_under_the_next_leader() {
+        let (folder, any_port) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut options = Options::new("a", folder.path().to_owned(), any_port, any_port);
+        options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
+        let member = Service::start(options).await.unwrap();
+        member.ready().await.unwrap();
+        let (core, id) = (&member.core, member.lease_grant(pb::LeaseGrantRequest { ttl: 1000, id: 0 }).await.unwrap().id);
+        let (leader, grant) = (core.leader().unwrap(), core.state.leases()[0].0);
+        core.lessor.begin(leader);
+        core.lessor.deadlines.lock().insert(grant, Instant::now() + seconds(400));
+        let ((), renewed) = tokio::join!(note(core, leader), member.lease_keep_alive(id));
+        let left = core.state.leases()[0].2;
+        member.shutdown().await;
+        assert_eq!((renewed.unwrap().ttl, left), (1000, 1000));
+    }
 
     #[test]
     fn deadlines_begin_when_a_lease_is_seen_and_end_once() {
@@ -198,11 +237,21 @@ mod tests {
         let leases = [((1, 7), 5, 5), ((2, 7), 1000, 1000)];
         lessor.expired(&leases, now);
         let noted = lessor.checkpoints(&leases, now + Duration::from_secs(300));
-        assert_eq!(noted, [Remaining { id: 2, seconds: 701 }], "short ones begin anew");
+        assert_eq!(noted, [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701 }] }], "short ones begin anew");
         let next = Lessor::default();
         assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
         assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "never early");
         assert_eq!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(702)), vec![(2, 7)]);
         assert!(lessor.checkpoints(&[((2, 7), 1000, 701)], now + Duration::from_secs(300)).is_empty(), "noted already");
+    }
+
+    #[test]
+    fn all_long_leases_are_noted_however_many_there_are() {
+        let (lessor, now) = (Lessor::default(), Instant::now());
+        let leases: Vec<(Grant, i64, i64)> = (1..=2500).map(|id| ((id, 7), 1000, 1000)).collect();
+        lessor.expired(&leases, now);
+        let notes = lessor.checkpoints(&leases, now + CHECKPOINT_INTERVAL);
+        assert_eq!(notes.iter().map(|note| note.leases.len()).collect::<Vec<_>>(), [1000, 1000, 500]);
+        assert!(notes.iter().flat_map(|note| &note.leases).map(|noted| noted.id).eq(1..=2500_i64));
     }
 }

@@ -75,6 +75,9 @@ pub enum StartError {
          let it join again; the last one of a cluster goes on with --force-new-cluster"
     )]
     LogLost(std::path::PathBuf),
+    /// A member that is new or restored would take the vote and the entries of an earlier one for its own.
+    #[error("the log in {0} is that of an earlier member: empty that folder, or name another with --wal-dir")]
+    LogOfAnother(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
     State(#[source] StateError),
@@ -303,19 +306,28 @@ fn files(
         let tokens = Arc::new(tokens.map_err(|error| StartError::Options(error.to_string()))?);
         let log = match log {
             Some(device) => LogStore::over(device, metrics.clone())?,
-            None => {
-                let log_dir = options.log_dir.clone().unwrap_or_else(|| options.data_dir.join("log"));
-                if identity::has_had_log(&options.data_dir) && LogStore::is_missing(&log_dir) && !options.force_new_cluster {
-                    return Err(StartError::LogLost(log_dir));
-                }
-                create(&log_dir)?;
-                once_free(|| LogStore::open(&log_dir, metrics.clone()))?
-            }
+            None => open_log(&options, &metrics)?,
         };
         let state_dir = options.data_dir.join("state");
         let state = Arc::new(once_free(|| State::open(&state_dir, identity, budget.clone(), tokens.clone()))?);
         Ok(Files { log, state, metrics })
     }
+}
+
+/// Opens the log's files, if they are those that this member has written. Blocks.
+fn open_log(options: &Options, metrics: &Arc<Metrics>) -> Result<LogStore, StartError> {
+    let log_dir = options.log_dir.clone().unwrap_or_else(|| options.data_dir.join("log"));
+    let has_had_one = identity::has_had_log(&options.data_dir);
+    if has_had_one && LogStore::is_missing(&log_dir) && !options.force_new_cluster {
+        return Err(StartError::LogLost(log_dir));
+    }
+    create(&log_dir)?;
+    let log = once_free(|| LogStore::open(&log_dir, metrics.clone()))?;
+    // One within the member's folder comes and goes with the rest.
+    if !has_had_one && options.log_dir.is_some() && log.has_vote() {
+        return Err(StartError::LogOfAnother(log_dir));
+    }
+    Ok(log)
 }
 
 /// What the shared part is put together from.

@@ -15,7 +15,7 @@ pub mod history;
 pub mod keys;
 pub mod lookups;
 pub mod operations;
-mod places;
+pub mod places;
 mod reads;
 pub mod restore;
 pub mod rocks;

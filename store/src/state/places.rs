@@ -11,6 +11,8 @@ const CURRENT: &str = "CURRENT";
 const STATE: &str = "state-";
 /// The one of a new member.
 const FIRST: &str = "state-0";
+/// One that is being filled from a snapshot's file. Nothing names it, so that no member starts with what a crash leaves of it.
+pub const UNFINISHED: &str = "state-unfinished";
 
 /// Name of the directory in use; a new member gets its first one.
 ///
@@ -54,6 +56,12 @@ pub fn switch(root: &Path, name: &str) -> Result<(), StateError> {
     std::fs::rename(&temporary, root.join(CURRENT))?;
     std::fs::File::open(root)?.sync_all()?;
     Ok(())
+}
+
+/// Makes the directory that has been filled the first one in use.
+pub fn finish(root: &Path) -> Result<(), StateError> {
+    std::fs::rename(root.join(UNFINISHED), root.join(FIRST))?;
+    switch(root, FIRST)
 }
 
 /// Removes what a crash or an installed snapshot left behind.

@@ -108,6 +108,9 @@ impl Files {
             newest = Some(read_segment(folder, sequence, before, is_last, &mut index)?);
         }
         let newest = newest.ok_or_else(|| IoError::other("a segment vanished"))?;
+        // A process that died may have left its last write, or a segment's name, unsynced: from now on both count as saved.
+        newest.file.sync_data()?;
+        sync_folder(folder)?;
         let files = Self::of(folder, newest, (index, files), metrics, lock);
         files.remove_useless()?;
         Ok(files)
@@ -305,7 +308,6 @@ fn read_segment(
     if cut {
         tracing::warn!(file = %file_path.display(), offset, "the last write of the log did not come to its end; it is cut off");
         file.write_all_at(&vec![0; bytes.len().saturating_sub(offset)], offset as u64)?;
-        file.sync_data()?;
     }
     Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
 }

@@ -71,6 +71,12 @@ impl LogStore {
         self.read(index, u64::MAX)
     }
 
+    /// Whether a member has ever taken part in consensus with it.
+    #[must_use]
+    pub fn has_vote(&self) -> bool {
+        self.shared.memory.lock().vote.is_some()
+    }
+
     /// The first index that it may still have.
     #[must_use]
     pub fn begin(&self) -> u64 {
