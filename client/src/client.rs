@@ -1,11 +1,14 @@
 //! Typed requests over any [`Transport`].
 
-use std::{sync::Arc, time::Duration};
+mod subresource;
+
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::BodyExt;
 use kontiki_api::{resources::ResourceKey, status::Status};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -45,7 +48,7 @@ impl Client {
 
     /// Reads one object. `namespace` is empty for resources without namespaces.
     pub async fn get<T: DeserializeOwned>(&self, key: ResourceKey, namespace: &str, name: &str) -> Result<T, Error> {
-        self.decoded(Method::GET, key.path(namespace, name), "", Bytes::new()).await
+        self.decoded(Method::GET, path_of(key, namespace, name)?, "", Bytes::new()).await
     }
 
     /// Reads a list; an empty `namespace` means all of them.
@@ -55,7 +58,7 @@ impl Client {
         namespace: &str,
         params: &ListParams,
     ) -> Result<List<T>, Error> {
-        let path = with_query(key.path(namespace, ""), &params.query());
+        let path = with_query(path_of(key, namespace, "")?, &params.query());
         self.decoded(Method::GET, path, "", Bytes::new()).await
     }
 
@@ -66,7 +69,7 @@ impl Client {
         namespace: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = key.path(namespace, "");
+        let path = path_of(key, namespace, "")?;
         let body = encode(&path, body)?;
         self.decoded(Method::POST, path, JSON, body).await
     }
@@ -79,7 +82,7 @@ impl Client {
         name: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = key.path(namespace, name);
+        let path = path_of(key, namespace, name)?;
         let body = encode(&path, body)?;
         self.decoded(Method::PUT, path, JSON, body).await
     }
@@ -104,7 +107,7 @@ impl Client {
         subresource: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = format!("{}/{subresource}", key.path(namespace, name));
+        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
         let body = encode(&path, body)?;
         self.decoded(Method::PUT, path, JSON, body).await
     }
@@ -118,7 +121,7 @@ impl Client {
         subresource: Option<&str>,
         patch: Patch,
     ) -> Result<T, Error> {
-        let mut path = key.path(namespace, name);
+        let mut path = path_of(key, namespace, name)?;
         if let Some(subresource) = subresource {
             path.push('/');
             path.push_str(subresource);
@@ -129,7 +132,7 @@ impl Client {
 
     /// Deletes an object. That it is there until its finalizers or its grace period end is no error.
     pub async fn delete(&self, key: ResourceKey, namespace: &str, name: &str, options: &DeleteOptions) -> Result<(), Error> {
-        let path = key.path(namespace, name);
+        let path = path_of(key, namespace, name)?;
         let body = encode(&path, options)?;
         self.request(Method::DELETE, path, JSON, body).await.map(drop)
     }
@@ -143,14 +146,14 @@ impl Client {
         subresource: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = format!("{}/{subresource}", key.path(namespace, name));
+        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
         let body = encode(&path, body)?;
         self.decoded(Method::POST, path, JSON, body).await
     }
 
     /// Begins a watch.
     pub async fn watch(&self, key: ResourceKey, namespace: &str, params: &WatchParams) -> Result<WatchStream, Error> {
-        let path = with_query(key.path(namespace, ""), &params.query());
+        let path = with_query(path_of(key, namespace, "")?, &params.query());
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
             return Err(failure(&path, response).await);
@@ -208,6 +211,21 @@ impl Client {
 
 const JSON: &str = "application/json";
 
+/// What is escaped of a name in a path.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
+
+/// The path of an object, or of a collection. Names come from what any user writes, as an owner's does, and must lead nowhere
+/// else. Servers take an escaped slash for a slash.
+fn path_of(key: ResourceKey, namespace: &str, name: &str) -> Result<String, Error> {
+    let [namespace, name] = [namespace, name].map(|part| {
+        if part.contains('/') || matches!(part, "." | "..") {
+            return Err(Error::Encode { path: key.plural.to_owned(), message: format!("invalid resource name {part:?}") });
+        }
+        Ok(Cow::<str>::from(utf8_percent_encode(part, ESCAPED)))
+    });
+    Ok(key.path(&namespace?, &name?))
+}
+
 fn with_query(mut path: String, query: &str) -> String {
     if !query.is_empty() {
         path.push('?');
@@ -242,6 +260,39 @@ async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
         _ => {
             let reason = code.canonical_reason().unwrap_or_default().replace(' ', "");
             Error::Status(Box::new(Status::failure(code.as_u16(), &reason, String::from_utf8_lossy(&body))))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use async_trait::async_trait;
+    use http_body_util::Full;
+    use kontiki_api::resources::PODS;
+
+    use super::*;
+
+    /// Answers with what it was asked for.
+    struct Echo;
+
+    #[async_trait]
+    impl Transport for Echo {
+        async fn send(&self, request: Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let body = serde_json::to_vec(&request.uri().to_string()).unwrap();
+            Ok(http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync()))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_name_leads_to_its_object_and_nowhere_else() {
+        let client = Client::new(Arc::new(Echo), "test");
+        for (name, sent) in [("a-b.c:d", "a-b.c:d"), ("a b", "a%20b"), ("a?b#c", "a%3Fb%23c"), ("a%2Flog", "a%252Flog")] {
+            assert_eq!(client.get::<String>(PODS, "n", name).await.unwrap(), format!("/api/v1/namespaces/n/pods/{sent}"));
+        }
+        for (namespace, name) in [("n", "a/proxy/admin"), ("n", ".."), ("n/secrets", "a")] {
+            let answer = client.get::<String>(PODS, namespace, name).await;
+            assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki_api::resources::ResourceKey;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -24,6 +25,8 @@ use crate::{
 const PAGE: u32 = 500;
 /// First and longest wait after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// A watch that has lasted so long has worked. A list says nothing of that: who may not watch would list without a pause.
+const WORKED: Duration = Duration::from_secs(1);
 /// Seconds after which a watch is begun anew; jittered up to twice this.
 const WATCH_SECONDS: u32 = 300;
 
@@ -116,13 +119,17 @@ impl<S: Sink> Follower<S> {
     /// Returns only when the next list is due: on an error, or when history is gone.
     async fn list_and_watch(&mut self, delay: &mut Duration) -> Result<(), Error> {
         let mut version = self.list().await?;
-        *delay = RETRY.0;
         loop {
-            match self.watch(&mut version).await {
+            let began = Instant::now();
+            let ended = self.watch(&mut version).await;
+            if ended.is_ok() || began.elapsed() >= WORKED {
+                *delay = RETRY.0;
+            }
+            match ended {
                 // The server ended the watch, or went away: what was seen stays true.
-                Ok(()) => *delay = RETRY.0,
-                Err(Error::Transport { .. } | Error::Timeout { .. } | Error::Decode { .. }) => {}
+                Ok(()) | Err(Error::Transport { .. } | Error::Timeout { .. }) => {}
                 Err(Error::Status(status)) if matches!(status.code, 429 | 500 | 503 | 504) => {}
+                // Also for an event that cannot be read: it would come again, and only a list leads past it.
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -190,7 +197,10 @@ impl<S: Sink> Follower<S> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::sync::Arc;
+    use std::sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    };
 
     use async_trait::async_trait;
     use bytes::Bytes;
@@ -244,5 +254,48 @@ mod tests {
         let known: Vec<_> = numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
         assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b as it was when it could be read");
         cancel.cancel();
+    }
+
+    /// Lists `a` with the number of lists so far, and answers every watch alike.
+    struct Stuck {
+        lists: AtomicU32,
+        watch: (http::StatusCode, &'static str),
+    }
+
+    #[async_trait]
+    impl Transport for Stuck {
+        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let (code, body) = if request.uri().query().unwrap_or_default().contains("watch=true") {
+                (self.watch.0, self.watch.1.to_owned())
+            } else {
+                let lists = self.lists.fetch_add(1, Ordering::Relaxed) + 1;
+                let list = json!({"metadata": {"resourceVersion": "1"}, "items": [object("a", lists, json!(lists))]});
+                (http::StatusCode::OK, list.to_string())
+            };
+            let mut response = http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync());
+            *response.status_mut() = code;
+            Ok(response)
+        }
+    }
+
+    /// From which list the picture is after a minute.
+    async fn lists_in_a_minute(code: http::StatusCode, body: &'static str) -> u64 {
+        let client = Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
+        let cancel = CancellationToken::new();
+        let picture = Reflector::<Value>::start(client, PODS, ReflectorOptions::default(), |_| {}, cancel.clone());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        cancel.cancel();
+        picture.get("", "a").unwrap()["is"].as_u64().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_leads_past_an_event_that_cannot_be_read() {
+        assert!(lists_in_a_minute(http::StatusCode::OK, "no event\n").await > 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_may_not_watch_lists_ever_more_rarely() {
+        let lists = lists_in_a_minute(http::StatusCode::FORBIDDEN, "no").await;
+        assert!((2..40).contains(&lists), "{lists}");
     }
 }

@@ -103,7 +103,10 @@ impl WatchStream {
             }
             match self.body.frame().await {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(self.broken(&error.to_string())),
+                Some(Err(error)) => {
+                    let (method, path) = ("GET".to_owned(), self.path.clone());
+                    return Err(Error::Transport { method, path, message: error.to_string() });
+                }
                 Some(Ok(frame)) => {
                     if let Some(data) = frame.data_ref() {
                         self.buffer.extend_from_slice(data);
@@ -165,5 +168,12 @@ mod tests {
     async fn an_error_event_is_an_error_with_its_status() {
         let mut watch = stream(&["{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\"code\":410,\"reason\":\"Expired\"}}\n"]);
         assert!(watch.next().await.unwrap_err().is_gone());
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_breaks_is_no_event_that_cannot_be_read() {
+        let frames = futures::stream::iter([Err::<Frame<Bytes>, crate::transport::BodyError>("reset".into())]);
+        let mut watch = WatchStream::new("/x".into(), StreamBody::new(frames).boxed_unsync());
+        assert!(matches!(watch.next().await, Err(Error::Transport { .. })));
     }
 }

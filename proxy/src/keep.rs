@@ -129,6 +129,7 @@ impl Keeper {
         let mut ports = Ports::new(http::everywhere(&self.node_addresses), Arc::clone(&self.news.status));
         let (mut are_open, mut tried, mut again) = (true, Instant::now(), false);
         let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
+        let mut looks = nft::looks(period);
         loop {
             let keys = std::mem::take(&mut *self.news.dirty.lock());
             let around = self.surroundings();
@@ -159,7 +160,7 @@ impl Keeper {
             }
             again = false;
             let held = tables.iter().filter(|table| table.applied).map(|table| base::table(table.family)).collect();
-            let news = nft::wait(&self.news.notify, held, period);
+            let news = nft::wait(&self.news.notify, held, &mut looks);
             // Who had a port that could not be opened may be gone meanwhile: that is no news.
             let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
             for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {

@@ -2,7 +2,12 @@
 
 use std::{process::Stdio, time::Duration};
 
-use tokio::{io::AsyncWriteExt, process::Command, sync::Notify};
+use tokio::{
+    io::AsyncWriteExt,
+    process::Command,
+    sync::Notify,
+    time::{Instant, Interval, MissedTickBehavior},
+};
 
 use crate::Error;
 
@@ -16,12 +21,21 @@ pub async fn apply(script: &str) -> Result<(), Error> {
     run(&["-f", "-"], script).await.map(drop)
 }
 
-/// Waits for news, and looks once a `period` which of these tables the kernel has lost meanwhile: whoever flushes its whole
+/// When to look whether the kernel has our tables. News put no look off: most change no rule, and so find nothing missing.
+pub fn looks(period: Duration) -> Interval {
+    let mut looks = tokio::time::interval_at(Instant::now() + period, period);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    looks
+}
+
+/// Waits for news, and sees at each of the `looks` which of these tables the kernel has lost meanwhile: whoever flushes its whole
 /// ruleset, as the distributions' own firewall does when it starts, takes ours too.
-pub async fn wait(news: &Notify, tables: Vec<String>, period: Duration) -> Vec<String> {
+pub async fn wait(news: &Notify, tables: Vec<String>, looks: &mut Interval) -> Vec<String> {
     while !tables.is_empty() {
-        if tokio::time::timeout(period, news.notified()).await.is_ok() {
-            return Vec::new();
+        tokio::select! {
+            biased;
+            _ = looks.tick() => {}
+            () = news.notified() => return Vec::new(),
         }
         match run(&["list", "tables"], "").await {
             Ok(list) => {

@@ -145,6 +145,7 @@ impl Policies {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
         let (mut around, mut picture) = (None, Picture::new(&self.node, Vec::new(), Vec::new()));
+        let mut looks = nft::looks(period);
         loop {
             let mut changes = self.news.take();
             let policies = self.policies.list();
@@ -172,7 +173,7 @@ impl Policies {
             }
             self.covered.send_replace(picture.covered());
             let held = tables.iter().filter(|table| table.held == Some(true)).map(|table| name(table.family)).collect();
-            let lost = nft::wait(&self.news.bell, held, period).await;
+            let lost = nft::wait(&self.news.bell, held, &mut looks).await;
             for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
                 table.held = None;
             }

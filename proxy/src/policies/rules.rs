@@ -218,8 +218,11 @@ impl Writer<'_> {
         let protocol = port.protocol.to_lowercase();
         match (&port.port, port.end_port) {
             (None, _) => format!("meta l4proto {protocol} "),
-            (Some(PortName::Number(first)), Some(last)) => format!("meta l4proto {protocol} th dport {first}-{last} "),
-            (Some(PortName::Number(number)), None) => format!("meta l4proto {protocol} th dport {number} "),
+            // Older versions of the kernel's tool refuse a range of one port.
+            (Some(PortName::Number(first)), Some(last)) if *first < last => {
+                format!("meta l4proto {protocol} th dport {first}-{last} ")
+            }
+            (Some(PortName::Number(number)), _) => format!("meta l4proto {protocol} th dport {number} "),
             (Some(PortName::Name(name)), _) => {
                 let ip = word(self.family);
                 let ports = Members::Ports { protocol: port.protocol.clone(), port: name.clone() };

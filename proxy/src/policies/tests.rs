@@ -116,6 +116,13 @@ fn rules_say_who_may_and_where_to() {
 }
 
 #[test]
+fn a_range_of_one_port_is_that_port() {
+    let ingress = json!([{"ports": [{"protocol": "TCP", "port": 80, "endPort": 80}]}]);
+    let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress});
+    check(spec, &["meta l4proto tcp th dport 80 accept", "drop"]);
+}
+
+#[test]
 fn what_leaves_is_looked_at_by_where_it_goes() {
     let block = json!({"cidr": "10.0.0.0/8", "except": ["10.3.0.0/16", "10.1.0.0/16", "10.1.2.0/24"]});
     let six = json!({"ipBlock": {"cidr": "2001:db8::/32"}});
@@ -307,6 +314,25 @@ fn policies_that_somebody_flushes_come_back() {
         let keeper = keeper(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
         let keep = keeper.keep(async |script| nft::apply(&script).await, Duration::from_millis(50));
         flush_once("ip kontiki-policies", keep).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn policies_that_somebody_flushes_come_back_however_much_else_happens() {
+    in_a_namespace(|| async {
+        let keeper = keeper(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let keep = keeper.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
+        let churn = async {
+            loop {
+                keeper.news.tell_of(("else".to_owned(), "web".to_owned()));
+                tokio::time::sleep(GATHER).await;
+            }
+        };
+        tokio::select! {
+            () = flush_once("ip kontiki-policies", keep) => {}
+            () = churn => {}
+        }
     });
 }
 
