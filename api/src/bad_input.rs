@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     decode::{self, Expected, FieldValidation},
-    managed::FieldSet,
+    managed::{self, FieldSet},
     patch::{self, PatchType},
     protobuf, quantity, registry,
     registry::Resource,
@@ -133,7 +133,7 @@ fn worked() -> u64 {
 /// What may be as long as somebody likes: how it is made of that many parts, and who reads it.
 type Long = (&'static str, fn(usize) -> Vec<u8>, fn(&[u8]));
 
-const LONG: [Long; 6] = [
+const LONG: [Long; 9] = [
     ("lists in lists", |depth| in_itself("[", "]", depth), read_deep),
     ("objects in objects", |depth| in_itself("{\"spec\":", "}", depth), read_deep),
     ("objects in lists", |depth| in_itself("{\"a\":[", "]}", depth), read_deep),
@@ -151,7 +151,47 @@ const LONG: [Long; 6] = [
     ("messages in messages", messages, |bytes| {
         let _ = protobuf::decode(bytes);
     }),
+    ("many keys that are retained", retained_keys, |body| {
+        let pod = json!({"metadata": {"labels": {"a": "b"}}});
+        let patched = pods().patch(PatchType::Strategic, &pod, body, FieldValidation::Ignore).unwrap();
+        assert!(patched.object["metadata"]["labels"].get("a").is_none());
+    }),
+    ("many owners", many_owners, |body| {
+        let (owned, mut pod) = (managed::Owned::of(pods().type_().unwrap()), serde_json::from_slice::<Value>(body).unwrap());
+        managed::created(&owned, &mut pod, &FieldSet::default(), &WRITER);
+        assert_eq!(pod["metadata"]["managedFields"].as_array().unwrap().len(), 10);
+    }),
+    ("many fields below a long name", long_name, |body| {
+        let (owned, config) = (managed::Owned::of(pods().type_().unwrap()), serde_json::from_slice::<Value>(body).unwrap());
+        let ignored = &FieldSet::default();
+        let application = managed::Application { config: &config, writer: WRITER, kind: "Pod", force: false, ignored };
+        assert!(managed::apply(&owned, &managed::OneVersion(&owned), None, &application).is_ok());
+    }),
 ];
+
+const WRITER: managed::Writer<'static> =
+    managed::Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
+
+fn retained_keys(count: usize) -> Vec<u8> {
+    let names: Vec<String> = (0..count / 2).map(|number| format!("k{number}")).collect();
+    let mut labels: Value = names.iter().map(|name| (name.clone(), json!("v"))).collect();
+    labels["$retainKeys"] = names.into();
+    json!({"metadata": {"labels": labels}}).to_string().into_bytes()
+}
+
+fn many_owners(count: usize) -> Vec<u8> {
+    let owner = |number: usize| {
+        let (manager, fields) = (number.to_string(), json!({"f:status": {}}));
+        json!({"manager": manager, "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields})
+    };
+    json!({"metadata": {"managedFields": (0..count / 5).map(owner).collect::<Value>()}}).to_string().into_bytes()
+}
+
+fn long_name(count: usize) -> Vec<u8> {
+    let env: Value = (0..count / 10).map(|number| json!({"name": number.to_string(), "value": "v"})).collect();
+    let container = json!({"name": "a".repeat(40 * count), "env": env});
+    json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}}).to_string().into_bytes()
+}
 
 fn in_itself(open: &str, close: &str, depth: usize) -> Vec<u8> {
     [open.repeat(depth), close.repeat(depth)].concat().into_bytes()

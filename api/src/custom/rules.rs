@@ -12,12 +12,9 @@ use kontiki_cel::{Budget, EvalError, Type, TypeTable, Value as CelValue, from_js
 use serde_json::Value;
 
 use super::{lists::ItemsBefore, schema::Rule};
-use crate::field::FieldError;
+use crate::{expressions::told_message, field::FieldError};
 use compile::{Compiled, Node};
 pub use compile::{compile, environment};
-
-/// Longest message that an expression may make.
-const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// Compiled rules of a schema and of everything below it.
 #[derive(Clone)]
@@ -190,8 +187,7 @@ impl Run<'_> {
             // Whoever is next hears of it if nothing is left.
             let _ = self.budget.spend(budget.spent());
             let value = value.ok()?;
-            let text = value.as_text()?.trim().to_owned();
-            (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then_some(text)
+            told_message(value.as_text()?)
         });
         let detail = match (made, rule.message.trim()) {
             (Some(made), _) => made,

@@ -20,7 +20,7 @@ use crate::status::Status;
 
 pub(crate) use any::parse;
 pub(crate) use scalar::is_zero;
-pub use scalar::read_time;
+pub use scalar::{read_base64, read_time};
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
 use walk::Findings;

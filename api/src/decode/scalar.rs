@@ -61,11 +61,16 @@ pub(super) fn quantity(text: &str) -> Result<Value, Refusal> {
 }
 
 /// Base64 as Go reads it: lines may be broken, and the last letter may say more than its bits.
-fn bytes(text: &str) -> Result<Value, Refusal> {
+#[must_use]
+pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     let lenient = GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
-    match lenient.decode(text.replace(['\r', '\n'], "")) {
-        Ok(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
-        Err(_) => Err(Refusal::Text(format!("illegal base64 data at input byte {}", illegal_byte(text.as_bytes())))),
+    lenient.decode(text.replace(['\r', '\n'], "")).ok()
+}
+
+fn bytes(text: &str) -> Result<Value, Refusal> {
+    match read_base64(text) {
+        Some(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
+        None => Err(Refusal::Text(format!("illegal base64 data at input byte {}", illegal_byte(text.as_bytes())))),
     }
 }
 

@@ -20,6 +20,15 @@ const REQUEST: &str = "kubernetes.AdmissionRequest";
 const NAMESPACE: &str = "kubernetes.Namespace";
 /// Object type of `variables`.
 const VARIABLES: &str = "kubernetes.variables";
+/// Longest message that an expression may make.
+const MESSAGE_BYTES_MAX: usize = 5 << 10;
+
+/// A message that an expression has made, as it is told; `None` where it is empty, too long, or more than a line.
+#[must_use]
+pub fn told_message(made: &str) -> Option<String> {
+    let text = made.trim();
+    (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
+}
 
 /// What an expression must evaluate to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -152,7 +152,7 @@ fn run(
     let mut conflicts: Conflicts = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_of(&own)) {
         let Some(comparison) = comparisons.of(&entry.api_version) else { continue };
-        let fields = entry.fields.intersection(&comparison.clone().into_changed());
+        let fields = entry.fields.intersection(&comparison.added).union(&entry.fields.intersection(&comparison.modified));
         if !fields.is_empty() {
             conflicts.push(Entry { fields, ..entry.clone() });
         }

@@ -1,6 +1,6 @@
 //! `metadata.managedFields`: one entry for each manager, operation, version and subresource.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::HashMap};
 
 use serde_json::{Map, Value, json};
 
@@ -51,10 +51,12 @@ impl Entry {
     /// Whether both are the same manager's: who applies has one entry whatever the version.
     #[must_use]
     pub fn is_of(&self, other: &Self) -> bool {
-        self.manager == other.manager
-            && self.operation == other.operation
-            && self.subresource == other.subresource
-            && (self.operation == Operation::Apply || self.api_version == other.api_version)
+        self.identity() == other.identity()
+    }
+
+    fn identity(&self) -> (Operation, &str, &str, &str) {
+        let version = if self.operation == Operation::Apply { "" } else { self.api_version.as_str() };
+        (self.operation, self.manager.as_str(), self.subresource.as_str(), version)
     }
 
     /// The manager as conflicts name it.
@@ -178,15 +180,11 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
 }
 
 /// Of a manager who stands twice the last entry counts.
-fn one_each(entries: Vec<Entry>) -> Vec<Entry> {
-    let mut kept: Vec<Entry> = Vec::with_capacity(entries.len());
-    for entry in entries {
-        match kept.iter_mut().find(|known| known.is_of(&entry)) {
-            Some(known) => *known = entry,
-            None => kept.push(entry),
-        }
-    }
-    kept
+fn one_each(mut entries: Vec<Entry>) -> Vec<Entry> {
+    entries.reverse();
+    entries.sort_by(|one, other| one.identity().cmp(&other.identity()));
+    entries.dedup_by(|one, other| one.is_of(other));
+    entries
 }
 
 /// Writes entries into an object.
@@ -209,25 +207,24 @@ pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
         return entries;
     }
     entries.sort_by(Entry::order);
-    let mut position = 0;
-    while excess > 0 && position < entries.len() {
+    let ancient = entries.iter().enumerate().rev().filter(|(_, entry)| is_update(entry) && entry.manager == ANCIENT);
+    let ancient: HashMap<String, usize> = ancient.map(|(position, entry)| (entry.api_version.clone(), position)).collect();
+    let mut oldest: HashMap<String, usize> = HashMap::new();
+    for position in 0..entries.len() {
         let current = &entries[position];
-        let (version, is_ancient) = (current.api_version.clone(), current.manager == ANCIENT);
-        let same = |entry: &&(usize, &Entry)| is_update(entry.1) && entry.1.api_version == version;
-        let others: Vec<(usize, &Entry)> = entries.iter().enumerate().filter(|(index, _)| *index != position).collect();
-        let bucket = others.iter().filter(same).find(|(_, entry)| entry.manager == ANCIENT);
-        let bucket = bucket.or_else(|| others.iter().filter(same).find(|(index, _)| *index < position)).map(|(index, _)| *index);
-        let is_first = !others.iter().filter(same).any(|(index, _)| *index < position);
-        match bucket.filter(|_| is_update(current) && !is_ancient && !is_first) {
-            Some(bucket) => {
-                let merged = entries[position].clone();
-                let fields = std::mem::take(&mut entries[bucket].fields).union(&merged.fields);
-                entries[bucket] = Entry { manager: ANCIENT.into(), subresource: String::new(), fields, ..merged };
-                entries.remove(position);
-                excess -= 1;
-            }
-            None => position += 1,
+        if excess == 0 || !is_update(current) {
+            continue;
         }
+        let first = *oldest.entry(current.api_version.clone()).or_insert(position);
+        if first == position || current.manager == ANCIENT {
+            continue;
+        }
+        let bucket = ancient.get(&current.api_version).copied().unwrap_or(first);
+        let merged = std::mem::take(&mut entries[position].fields);
+        let fields = std::mem::take(&mut entries[bucket].fields).union(&merged);
+        entries[bucket] = Entry { manager: ANCIENT.into(), subresource: String::new(), fields, ..entries[position].clone() };
+        excess -= 1;
     }
+    entries.retain(|entry| !entry.fields.is_empty());
     entries
 }

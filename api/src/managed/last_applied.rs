@@ -8,10 +8,10 @@ use serde_json::Value;
 use super::{
     Owned,
     compare::compare,
-    fields::FieldSet,
+    fields::{FieldSet, spelled},
     walk::{check, collect},
 };
-use crate::object::{Pointer, meta, text};
+use crate::object::{Pointer, annotations_fit, meta, text};
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -26,14 +26,22 @@ pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> O
     Some(changed.into_iter().fold(collect(owned.node, &applied), FieldSet::difference))
 }
 
-/// Sets the annotation, where there is one, to what was applied.
+/// Sets the annotation, where there is one, to what was applied. It goes where that is too long: the way out for objects
+/// that have outgrown client-side apply.
 pub(super) fn follow(object: &mut Value, config: &Value) {
     if meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }
     let mut applied = config.clone();
-    if let Some(annotations) = applied.at_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+    forget(&mut applied);
+    object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", spelled(&applied)).into();
+    if !annotations_fit(object) {
+        forget(object);
+    }
+}
+
+fn forget(object: &mut Value) {
+    if let Some(annotations) = object.at_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(ANNOTATION);
     }
-    object["metadata"]["annotations"][ANNOTATION] = format!("{applied}\n").into();
 }

@@ -13,43 +13,35 @@ use crate::patch::{go_type, print_go};
 /// Fields that an applied configuration sets.
 #[must_use]
 pub fn collect(node: Node<'_>, value: &Value) -> FieldSet {
-    let mut set = FieldSet::default();
-    collect_into(node, value, &mut Vec::new(), &mut set);
-    set
+    collect_parts(node, value).unwrap_or_default()
 }
 
-fn collect_into<'v>(node: Node<'_>, value: &'v Value, path: &mut Vec<Step<'v>>, set: &mut FieldSet) {
+/// `None` for a value that has no parts. The set grows from its leaves: a name may be long, and is spelled once.
+fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
+    let mut set = FieldSet::default();
     match value {
         Value::Object(members) if node.is_granular_object() => {
             for (name, member) in members {
-                path.push(Step::Field(name));
-                collect_into(node.member(name).unwrap_or(Node::ANY), member, path, set);
-                let is_empty = member.is_null() || member.as_object().is_some_and(Map::is_empty);
-                if is_empty || !node.is_field(name) {
-                    set.insert(path);
-                }
-                path.pop();
+                let parts = collect_parts(node.member(name).unwrap_or(Node::ANY), member);
+                let is_member = parts.is_none() || member.as_object().is_some_and(Map::is_empty) || !node.is_field(name);
+                set.add(&Step::Field(name), parts.unwrap_or_default().below(is_member));
             }
         }
-        Value::Array(items) if node.granular_list().is_some() => {
-            let Some(list) = node.granular_list() else { return };
+        Value::Array(items) => {
+            let list = node.granular_list()?;
             let steps: Vec<Option<Step<'_>>> = items.iter().map(|item| item_step(list, item).ok()).collect();
             let mut counts: HashMap<&Step<'_>, usize> = HashMap::with_capacity(steps.len());
             steps.iter().flatten().for_each(|step| *counts.entry(step).or_default() += 1);
             for (step, item) in steps.iter().zip(items) {
                 let Some(step) = step else { continue };
-                path.push(step.clone());
                 // The parts of an item that is there twice belong to nobody.
-                if counts.get(step) == Some(&1) {
-                    collect_into(list.item(), item, path, set);
-                }
-                set.insert(path);
-                path.pop();
+                let parts = if counts.get(step) == Some(&1) { collect(list.item(), item) } else { FieldSet::default() };
+                set.add(step, parts.below(true));
             }
         }
-        Value::Null if node.granular_list().is_some() || matches!(node.kind, Kind::Object(_)) && !node.atomic => {}
-        _ => set.insert(path),
+        _ => return None,
     }
+    Some(set)
 }
 
 /// The object without those fields. What becomes empty by it stays, empty.
@@ -120,7 +112,7 @@ pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
 /// All of them in one text, in the words of Kubernetes.
 pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
-    check_into(node, value, "", &mut errors);
+    check_into(node, value, &mut String::new(), &mut errors);
     match errors.as_slice() {
         [] => Ok(()),
         [one] => Err(one.clone()),
@@ -131,56 +123,60 @@ pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
 /// More mistakes than this are not told.
 const MISTAKES_MAX: usize = 100;
 
-fn check_into(node: Node<'_>, value: &Value, path: &str, errors: &mut Vec<String>) {
-    let mut mistake = |path: &str, text: &str| {
-        if errors.len() < MISTAKES_MAX {
-            errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
-        }
-    };
+fn note(errors: &mut Vec<String>, path: &str, text: &str) {
+    if errors.len() < MISTAKES_MAX {
+        errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
+    }
+}
+
+/// The path is one text that grows and shrinks: it may be too long to be copied for each value.
+fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec<String>) {
     match (node.kind, value) {
         (_, Value::Null) => {}
         (Kind::Object(shape), Value::Object(members)) => {
+            let length = path.len();
             for (name, member) in members {
-                let below = format!("{path}.{name}");
+                path.push('.');
+                path.push_str(name);
                 match shape.field(name).or_else(|| shape.member()) {
-                    Some(node) => check_into(node, member, &below, errors),
-                    None if errors.len() < MISTAKES_MAX => errors.push(format!("{below}: field not declared in schema")),
-                    None => {}
+                    Some(node) => check_into(node, member, path, errors),
+                    None => note(errors, path, "field not declared in schema"),
                 }
+                path.truncate(length);
             }
         }
-        (Kind::Object(_), other) => mistake(path, &format!("expected map, got &{{{}}}", print_go(other))),
+        (Kind::Object(_), other) => note(errors, path, &format!("expected map, got &{{{}}}", print_go(other))),
         (Kind::List(list), Value::Array(items)) => check_list(node, list, items, path, errors),
-        (Kind::List(_), other) => mistake(path, &format!("expected list, got &{{{}}}", print_go(other))),
+        (Kind::List(_), other) => note(errors, path, &format!("expected list, got &{{{}}}", print_go(other))),
         (Kind::Scalar(scalar), other) => {
             if let Some(text) = wrong_scalar(scalar, other) {
-                mistake(path, &text);
+                note(errors, path, &text);
             }
         }
         (Kind::Any, _) => {}
     }
 }
 
-fn check_list(node: Node<'_>, list: &dyn ListShape, items: &[Value], path: &str, errors: &mut Vec<String>) {
+fn check_list(node: Node<'_>, list: &dyn ListShape, items: &[Value], path: &mut String, errors: &mut Vec<String>) {
     let mut seen = std::collections::HashSet::new();
+    let length = path.len();
     for (index, item) in items.iter().enumerate() {
         let mut name = format!("[{index}]");
         if node.granular_list().is_some() {
             match item_step(list, item) {
                 Ok(Step::Item(element)) => {
                     name = print(&element);
-                    if !seen.insert(element) && errors.len() < MISTAKES_MAX {
-                        errors.push(format!("{path}: duplicate entries for key {name}"));
+                    if !seen.insert(element) {
+                        note(errors, path, &format!("duplicate entries for key {name}"));
                     }
                 }
                 Ok(Step::Field(_)) => {}
-                Err(text) => {
-                    errors.push(format!("{path}: element {index}: {text}"));
-                    return;
-                }
+                Err(text) => return note(errors, path, &format!("element {index}: {text}")),
             }
         }
-        check_into(list.item(), item, &format!("{path}{name}"), errors);
+        path.push_str(&name);
+        check_into(list.item(), item, path, errors);
+        path.truncate(length);
     }
 }
 

@@ -1,11 +1,12 @@
 //! Canonical bytes and the splice that turns stored bytes into served ones without parsing them.
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
-use serde_json::{Map, Value};
+use serde::{Serialize, de::IgnoredAny};
+use serde_json::{Map, Serializer, Value};
 use thiserror::Error;
 
-use super::{Parts, meta};
+use super::{Parts, depth::Depth, meta};
+use crate::status::Status;
 
 const KIND: &[u8] = b"{\"kind\":\"";
 const API_VERSION: &[u8] = b",\"apiVersion\":\"";
@@ -44,13 +45,27 @@ pub struct Encoded {
 /// Bytes for the store: kind, apiVersion and metadata first, no resource version.
 #[must_use]
 pub fn stored_bytes(object: &Value) -> Bytes {
+    write_object(object, &mut Depth::default())
+}
+
+/// The same for an object that is about to be stored.
+///
+/// # Errors
+/// 400 for one that nobody could read again, and so neither change nor delete.
+pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
+    let mut depth = Depth::default();
+    let bytes = write_object(object, &mut depth);
+    depth.check().map(|()| bytes)
+}
+
+fn write_object(object: &Value, depth: &mut Depth) -> Bytes {
     let empty = Map::new();
     let object = object.as_object().unwrap_or(&empty);
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
     bytes.extend_from_slice(b"{\"kind\":");
-    write(&mut bytes, object.get("kind").unwrap_or(&Value::String(String::new())));
+    write(&mut bytes, object.get("kind").unwrap_or(&Value::String(String::new())), depth);
     bytes.extend_from_slice(b",\"apiVersion\":");
-    write(&mut bytes, object.get("apiVersion").unwrap_or(&Value::String(String::new())));
+    write(&mut bytes, object.get("apiVersion").unwrap_or(&Value::String(String::new())), depth);
     bytes.extend_from_slice(METADATA);
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
     let mut first = true;
@@ -59,28 +74,28 @@ pub fn stored_bytes(object: &Value) -> Bytes {
             bytes.push(b',');
         }
         first = false;
-        write_member(&mut bytes, name, value);
+        write_member(&mut bytes, name, value, depth);
     }
     bytes.push(b'}');
     for (name, value) in object {
         if !matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
             bytes.push(b',');
-            write_member(&mut bytes, name, value);
+            write_member(&mut bytes, name, value, depth);
         }
     }
     bytes.push(b'}');
     bytes.into()
 }
 
-fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value) {
+fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value, depth: &mut Depth) {
     // A Value has text keys and finite numbers, and memory takes every byte: this cannot fail.
     let _ = serde_json::to_writer(&mut *bytes, name);
     bytes.push(b':');
-    write(bytes, value);
+    write(bytes, value, depth);
 }
 
-fn write(bytes: &mut Vec<u8>, value: &Value) {
-    let _ = serde_json::to_writer(bytes, value);
+fn write(bytes: &mut Vec<u8>, value: &Value, depth: &mut Depth) {
+    let _ = value.serialize(&mut Serializer::with_formatter(bytes, depth));
 }
 
 /// Length of `,"metadata":{`'s start in canonical bytes; `None` for another layout.

@@ -105,18 +105,21 @@ fn entries<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = (&'a str,
     map.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
 }
 
+/// Whether the annotations together are no more than they may be.
+pub(crate) fn annotations_fit(object: &Value) -> bool {
+    entries(object, "annotations").map(|(key, value)| key.len() + value.len()).sum::<usize>() <= ANNOTATIONS_BYTES_MAX
+}
+
 /// Errors in labels and annotations.
 pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
     for (key, value) in entries(object, "labels") {
         invalid(errors, "metadata.labels", key, names::qualified_name(key));
         invalid(errors, "metadata.labels", value, names::label_value(value));
     }
-    let mut size = 0;
-    for (key, value) in entries(object, "annotations") {
+    for (key, _) in entries(object, "annotations") {
         invalid(errors, "metadata.annotations", key, names::qualified_name(&key.to_lowercase()));
-        size += key.len() + value.len();
     }
-    if size > ANNOTATIONS_BYTES_MAX {
+    if !annotations_fit(object) {
         errors.push(FieldError::too_long("metadata.annotations", ANNOTATIONS_BYTES_MAX));
     }
     validate_owners(object, errors);

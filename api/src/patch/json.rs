@@ -11,8 +11,8 @@ use crate::status::Status;
 const OPERATIONS_MAX: usize = 10_000;
 /// What `copy` may add to an object all together: a patch of a few bytes must not become gigabytes.
 const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Items that insertions and removals may move up and down in lists all together: of a long list each moves nearly all, and nobody else
-/// is served meanwhile.
+/// Items that may be moved all together, up and down in lists or as parts of a value: of a long list each insertion and removal
+/// moves nearly all, and nobody else is served meanwhile.
 const MOVED_ITEMS_MAX: usize = 100_000_000;
 /// How deep maps and lists may lie in one another afterwards. What is deeper could not be read again (`serde_json` ends there),
 /// and a value is copied and dropped by recursion: a few copies into themselves would exhaust the stack.
@@ -107,7 +107,7 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
             return Err((JsonPatchError::Unfit(reason(&patched, operation)), fails_test(&patched, operation)));
         }
         if work.moved_items > MOVED_ITEMS_MAX {
-            let what = format!("items that a JSON patch moves within lists is {MOVED_ITEMS_MAX}");
+            let what = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");
             return Err(refuse(JsonPatchError::TooMuch(what)));
         }
     }
@@ -139,7 +139,7 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
             Some(())
         }
         PatchOperation::Replace(replace) => {
-            lies_well(replace.path.as_str(), &replace.value).then_some(())?;
+            lies_well(replace.path.as_str(), &replace.value, work).then_some(())?;
             match find(document, replace.path.as_str())? {
                 (Value::Array(items), step) => {
                     let at = index(&step, items.len())?;
@@ -195,20 +195,21 @@ fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
     }
 }
 
-/// Whether a value at the end of a path makes nothing that is too deep.
-fn lies_well(path: &str, value: &Value) -> bool {
-    fn fits(value: &Value, levels: usize) -> bool {
+/// Whether a value at the end of a path makes nothing that is too deep. All of it is looked at, each time that it is moved.
+fn lies_well(path: &str, value: &Value, work: &mut Work) -> bool {
+    fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
+        work.moved_items += 1;
         match value {
-            Value::Array(items) => levels > 0 && items.iter().all(|item| fits(item, levels - 1)),
-            Value::Object(map) => levels > 0 && map.values().all(|item| fits(item, levels - 1)),
+            Value::Array(items) => levels > 0 && items.iter().all(|item| fits(item, levels - 1, work)),
+            Value::Object(map) => levels > 0 && map.values().all(|item| fits(item, levels - 1, work)),
             _ => true,
         }
     }
-    DEPTH_MAX.checked_sub(path.matches('/').count()).is_some_and(|levels| fits(value, levels))
+    DEPTH_MAX.checked_sub(path.matches('/').count()).is_some_and(|levels| fits(value, levels, work))
 }
 
 fn put(document: &mut Value, path: &str, value: Value, work: &mut Work) -> Option<()> {
-    lies_well(path, &value).then_some(())?;
+    lies_well(path, &value, work).then_some(())?;
     match find(document, path)? {
         (Value::Array(items), step) if step == "-" => items.push(value),
         (Value::Array(items), step) => {

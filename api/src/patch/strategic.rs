@@ -5,6 +5,8 @@
 //! <https://git.k8s.io/community/contributors/devel/sig-api-machinery/strategic-merge-patch.md> and
 //! what a v1.36 server does where that is silent, order of list items included.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value};
 
 use super::{go, json::unprocessable};
@@ -180,14 +182,14 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
     let malformed = || Refusal::Malformed("invalid patch format of retainKeys");
     let Value::Array(retained) = directive else { return Err(malformed()) };
-    let is_retained = |key: &str| retained.iter().any(|name| name.as_str() == Some(key));
+    let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {
         let is_directive = key.starts_with(DELETE_FROM_LIST) || key.starts_with(SET_ELEMENT_ORDER);
-        if !value.is_null() && !is_directive && !is_retained(key) {
+        if !value.is_null() && !is_directive && !retained.contains(key.as_str()) {
             return Err(malformed());
         }
     }
-    original.retain(|key, _| is_retained(key));
+    original.retain(|key, _| retained.contains(key.as_str()));
     Ok(())
 }
 

@@ -356,3 +356,11 @@ fn patches_that_move_long_lists_again_and_again_are_refused() {
     let patched = apply_untyped(PatchType::Json, &object, patch("/x/-").to_string().as_bytes()).unwrap();
     assert_eq!(patched["x"].as_array().unwrap().len(), 509_900);
 }
+
+#[test]
+fn patches_that_move_a_large_value_to_and_fro_are_refused() {
+    let object = json!({"kind": "Pod", "x": vec![0; 500_000]});
+    let moves = [("/x", "/y"), ("/y", "/x")].map(|(from, path)| json!({"op": "move", "from": from, "path": path}));
+    let patch: Value = moves.iter().cycle().take(300).cloned().collect();
+    assert_eq!(apply_untyped(PatchType::Json, &object, patch.to_string().as_bytes()).err().map(|status| status.code), Some(413));
+}

@@ -76,8 +76,8 @@ pub fn of_key(key: &str) -> Option<u16> {
     key.strip_prefix(PREFIX)?.parse().ok()
 }
 
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or(0)
+fn number(value: &Value) -> i64 {
+    value.as_i64().unwrap_or(0)
 }
 
 fn entries(service: &Value) -> impl Iterator<Item = &Value> {
@@ -98,7 +98,7 @@ pub fn held(service: &Value) -> BTreeSet<u16> {
 
 /// What somebody is told who has asked for a port that another has; nothing, if any would do.
 pub fn refusal(port: u16, asked: &Value) -> Option<Refusal> {
-    let port = u64::from(port);
+    let port = i64::from(port);
     if let Some(index) = entries(asked).position(|entry| number(&entry["nodePort"]) == port) {
         return Some(invalid(index, port, TAKEN));
     }
@@ -125,14 +125,14 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
         let wanted = number(&entries[index]["nodePort"]);
         if !reachable {
             entries[index].as_object_mut().into_iter().for_each(|port| drop(port.remove("nodePort")));
-        } else if wanted > 0 {
+        } else if wanted != 0 {
             if !chosen.allows(wanted) {
                 return Err(invalid(index, wanted, &choice.node_ports.refusal()));
             }
         } else if gives {
             let port = match shared(&entries, index).filter(|_| old.is_none()) {
                 Some(port) => port,
-                None => u64::from(chosen.next("failed to allocate a nodePort: range is full")?),
+                None => i64::from(chosen.next("failed to allocate a nodePort: range is full")?),
             };
             entries[index]["nodePort"] = json!(port);
         }
@@ -143,7 +143,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
     if needs_health_check(service) {
         let asked = number(&service["spec"]["healthCheckNodePort"]);
         let failed = "failed to allocate a HealthCheck NodePort 0: range is full";
-        let port = if asked > 0 { asked } else { u64::from(chosen.next(failed)?) };
+        let port = if asked == 0 { i64::from(chosen.next(failed)?) } else { asked };
         if chosen.allows(port) {
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
@@ -171,13 +171,13 @@ fn clash(service: &Value) -> Option<usize> {
 }
 
 /// The node port of another entry for the same port of the Service: one number for TCP and UDP.
-fn shared(entries: &Value, index: usize) -> Option<u64> {
+fn shared(entries: &Value, index: usize) -> Option<i64> {
     let list = entries.as_array()?;
     let same = |entry: &&Value| entry["port"] == list[index]["port"];
     list.iter().filter(same).map(|entry| number(&entry["nodePort"])).find(|port| *port > 0)
 }
 
-fn invalid(index: usize, port: u64, why: &str) -> Refusal {
+fn invalid(index: usize, port: i64, why: &str) -> Refusal {
     Refusal::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
 }
 
@@ -191,7 +191,7 @@ struct Chosen<'a> {
 
 impl Chosen<'_> {
     /// Whether a port may be asked for. One that the Service has is kept, also where the range is another by now.
-    fn allows(&self, port: u64) -> bool {
+    fn allows(&self, port: i64) -> bool {
         u16::try_from(port).is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
     }
 
@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    fn given(mut service: Value, old: Option<&Value>) -> Result<Vec<u64>, Refusal> {
+    fn given(mut service: Value, old: Option<&Value>) -> Result<Vec<i64>, Refusal> {
         service["spec"]["clusterIP"] = json!("None");
         allocate(&mut service, old, &choice(&|_| false))?;
         Ok(entries(&service)
@@ -331,5 +331,13 @@ mod tests {
         let Err(Refusal::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else { panic!("it was given") };
         assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[0].nodePort", TAKEN));
         assert!(given(both.clone(), Some(&both)).is_ok(), "what is stored so can still be changed");
+    }
+
+    #[test]
+    fn a_port_below_zero_is_out_of_range() {
+        let spec =
+            json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 1, "nodePort": -1}]});
+        let refused = given(json!({"spec": spec}), None);
+        assert!(matches!(refused, Err(Refusal::Field(error)) if error.to_string().contains("not in the valid range")));
     }
 }

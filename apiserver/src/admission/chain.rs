@@ -153,6 +153,12 @@ impl<'a> Request<'a> {
         if self.is_one_of_many { "" } else { self.name }
     }
 
+    /// The name in the request's path, by which rights are asked for: a POST has none.
+    #[must_use]
+    pub fn path_name(&self) -> &str {
+        self.info.map_or(self.name, |info| info.name.as_str())
+    }
+
     /// The namespace as webhooks and policies hear it: a namespace is in itself.
     #[must_use]
     pub fn shown_namespace(&self) -> &str {

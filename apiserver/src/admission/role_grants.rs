@@ -31,7 +31,7 @@ impl Plugin for RoleGrants {
         let old = if old.is_null() { None } else { Some(old) };
         let check = || escalation::check(&server.authorizer.roles(), request.user, &request.resource.key, object, old);
         // Who may `escalate` or `bind` hands out what it lacks, if those who decide say so.
-        let excuse = escalation::excuse(&request.resource.key, object);
+        let excuse = escalation::excuse(&request.resource.key, request.path_name(), object);
         if check().is_ok() || server.authorities.allow_at_once(&server.authorizer, request.user, &excuse) {
             return Ok(());
         }
@@ -138,6 +138,33 @@ mod tests {
             let ann = UserInfo::authenticated("ann", [""; 0]);
             let (found, body) = testing::call(&handle, &ann, Method::PATCH, &path, &label).await;
             assert_eq!(found, code, "{role}: {body}");
+        }
+    }
+
+    #[tokio::test]
+    async fn who_may_escalate_one_role_does_so_where_the_path_names_it() {
+        let handle = testing::server().await;
+        let (rbac, group) = ("rbac.authorization.k8s.io", "/apis/rbac.authorization.k8s.io/v1");
+        let rights = json!([
+            {"verbs": ["create", "update"], "apiGroups": [rbac], "resources": ["clusterroles"]},
+            {"verbs": ["escalate"], "apiGroups": [rbac], "resources": ["clusterroles"], "resourceNames": ["a"]},
+        ]);
+        let binding = json!({
+            "metadata": {"name": "deputy"},
+            "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": "deputy"},
+            "subjects": [{"apiGroup": rbac, "kind": "User", "name": "ann"}],
+        });
+        let strong = json!({"metadata": {"name": "a"}, "rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]});
+        let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
+        for (user, method, path, object, expected) in [
+            (&admin, Method::POST, "clusterroles", json!({"metadata": {"name": "deputy"}, "rules": rights}), 201),
+            (&admin, Method::POST, "clusterrolebindings", binding, 201),
+            (&ann, Method::POST, "clusterroles", strong.clone(), 403),
+            (&ann, Method::POST, "clusterroles", json!({"metadata": {"name": "a"}}), 201),
+            (&ann, Method::PUT, "clusterroles/a", strong, 200),
+        ] {
+            let (code, body) = testing::call(&handle, user, method, &format!("{group}/{path}"), &object).await;
+            assert_eq!(code, expected, "{path}: {body}");
         }
     }
 }

@@ -84,7 +84,7 @@ pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> O
 pub async fn ask(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &str, accept: &str) -> Result<Answer, String> {
     let request = Request::builder().method(Method::GET).uri(path).header(header::ACCEPT, accept);
     let mut request = request.body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
-    forward::name_user(request.headers_mut(), &UserInfo::aggregator());
+    forward::name_user(request.headers_mut(), &UserInfo::aggregator())?;
     outbound::exchange(address, target, tls, request, DEADLINE).await
 }
 

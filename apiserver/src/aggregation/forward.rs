@@ -74,8 +74,11 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
     }
     let upgrade = call.upgrade.lock().take().filter(|_| pass::is_upgrade(&call.headers));
     let mut request = pass::outgoing(call, &call.info.path, upgrade.is_some())?;
-    name_user(request.headers_mut(), &call.user);
-    let found = match send(connections, &addresses, remote, tls, request).await {
+    let sent = match name_user(request.headers_mut(), &call.user) {
+        Ok(()) => send(connections, &addresses, remote, tls, request).await,
+        Err(error) => Err(error),
+    };
+    let found = match sent {
         Ok(found) => found,
         Err(error) => return plain(StatusCode::SERVICE_UNAVAILABLE, format!("error trying to reach service: {error}")),
     };
@@ -179,27 +182,33 @@ fn tell_way<B>(request: &mut Request<B>, address: &str) {
 }
 
 /// Names a user in the headers, in place of whatever they said before.
-pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) {
+///
+/// # Errors
+/// Something of the user cannot stand in a header: without it this would be somebody else.
+pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
     let claimed: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
     for name in claimed {
         headers.remove(name);
     }
     let mut add = |name: &str, value: &str| {
-        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes())) {
-            headers.append(name, value);
-        }
+        let (Ok(header), Ok(value)) = (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes())) else {
+            return Err(format!("net/http: invalid header field value for {name:?}"));
+        };
+        headers.append(header, value);
+        Ok(())
     };
-    add("x-remote-user", &user.name);
+    add("X-Remote-User", &user.name)?;
     if !user.uid.is_empty() {
-        add("x-remote-uid", &user.uid);
+        add("X-Remote-Uid", &user.uid)?;
     }
     for group in &user.groups {
-        add("x-remote-group", group);
+        add("X-Remote-Group", group)?;
     }
     for (key, values) in &user.extra {
-        let name = format!("x-remote-extra-{}", escaped(key));
-        values.iter().for_each(|value| add(&name, value));
+        let name = format!("X-Remote-Extra-{}", escaped(key));
+        values.iter().try_for_each(|value| add(&name, value))?;
     }
+    Ok(())
 }
 
 /// A key as it may stand in the name of a header: what may not is a percent sign and two digits.
@@ -260,12 +269,18 @@ mod tests {
         let mut user = UserInfo::authenticated("ann", ["dev"]);
         user.uid = "u1".to_owned();
         user.extra.insert("example.com/scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
-        name_user(&mut headers, &user);
+        name_user(&mut headers, &user).unwrap();
         let all = |name: &str| headers.get_all(name).iter().map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>();
         assert_eq!(all("x-remote-user"), ["ann"]);
         assert_eq!(all("x-remote-uid"), ["u1"]);
         assert_eq!(all("x-remote-group"), ["dev", "system:authenticated"]);
         assert_eq!(all("x-remote-extra-example.com%2fscopes"), ["a", "b"]);
         assert_eq!((all("x-remote-extra-a").len(), all("x-mine")), (0, vec!["1".to_owned()]));
+    }
+
+    #[test]
+    fn nobody_is_named_without_one_of_their_groups() {
+        let named = name_user(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
+        assert_eq!(named.unwrap_err(), "net/http: invalid header field value for \"X-Remote-Group\"");
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 use prometheus_client::metrics::counter::Counter;
 use tokio::{
-    fs::File,
+    fs::{DirBuilder, File},
     io::{AsyncWriteExt, BufWriter},
     sync::mpsc,
 };
@@ -83,9 +83,10 @@ pub struct Output {
     bytes: u64,
 }
 
-async fn open(path: &Path) -> Result<(BufWriter<File>, u64)> {
+async fn open(place: &Place) -> Result<(BufWriter<File>, u64)> {
     // Events may hold Secrets and tokens.
-    let file = File::options().create(true).append(true).mode(0o600).open(path).await?;
+    DirBuilder::new().recursive(true).mode(0o700).create(place.folder()).await?;
+    let file = File::options().create(true).append(true).mode(0o600).open(&place.path).await?;
     let bytes = file.metadata().await?.len();
     Ok((BufWriter::new(file), bytes))
 }
@@ -93,7 +94,7 @@ async fn open(path: &Path) -> Result<(BufWriter<File>, u64)> {
 impl Output {
     /// Opens the file, at whose end it goes on.
     pub async fn open(place: Place) -> Result<Self> {
-        let (file, bytes) = open(&place.path).await?;
+        let (file, bytes) = open(&place).await?;
         Ok(Self { place, file, bytes })
     }
 
@@ -118,7 +119,7 @@ impl Output {
         match tokio::fs::rename(&self.place.path, folder.join(self.place.old_name(now))).await {
             // Somebody has taken it away already.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => (self.file, self.bytes) = open(&self.place.path).await?,
+            _ => (self.file, self.bytes) = open(&self.place).await?,
         }
         // The log goes on, however many old files there are.
         if let Err(error) = self.remove_superseded(now).await {
@@ -221,5 +222,15 @@ mod tests {
         let files = std::fs::read_dir(folder.path()).unwrap();
         let modes: Vec<u32> = files.map(|file| file.unwrap().metadata().unwrap().permissions().mode() & 0o777).collect();
         assert_eq!(modes, [0o600, 0o600]);
+    }
+
+    #[tokio::test]
+    async fn a_folder_that_is_missing_is_made_for_nobody_else() {
+        use std::os::unix::fs::PermissionsExt;
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("log/kubernetes");
+        Output::open(Place::new(folder.join("audit.log"))).await.unwrap();
+        assert!(folder.join("audit.log").is_file());
+        assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }
 }

@@ -153,7 +153,7 @@ pub fn account_of(secret: &Value) -> &str {
     if text(secret, "/type") == SECRET_TYPE { meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default() } else { "" }
 }
 
-/// Fills in what is missing. `sign` makes a token, `authority` is the certificate that clients need.
+/// Fills in what is missing or out of date. `sign` makes a token, `authority` is the certificate that clients need.
 pub fn fill(
     secret: &Value,
     account: Option<&Value>,
@@ -181,7 +181,7 @@ pub fn fill(
     if missing(&data, "namespace") {
         data.insert("namespace".to_owned(), json!(BASE64_STANDARD.encode(namespace)));
     }
-    if missing(&data, "ca.crt") && !authority.is_empty() {
+    if !authority.is_empty() {
         data.insert("ca.crt".to_owned(), json!(BASE64_STANDARD.encode(authority)));
     }
     filled["data"] = Value::Object(data);

@@ -1,11 +1,16 @@
 //! Keeps Secrets of tokens filled. Every server does, by optimistic changes: the first one wins.
 //!
-//! In: Secrets that were written, those whose account has gone, and those that were left wanting the last time. Invariant: a Secret
-//! goes only where its account is known to be gone; who cannot find out looks again later.
+//! In: Secrets that were written, those whose account has gone or whose authority has changed, and those that were left wanting
+//! the last time. Invariant: a Secret goes only where its account is known to be gone; who cannot find out looks
+//! again later.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use kontiki_api::{
     object::meta,
     registry::{self, Resource},
@@ -30,8 +35,6 @@ use crate::{
 const ROOT_CA: &str = "kube-root-ca.crt";
 /// Before what has failed is tried again, with jitter: a store that has lost its leader has another one within seconds.
 const PAUSE: Duration = Duration::from_secs(2);
-/// How long a new Secret waits for that certificate: it may have come with its namespace, before a controller was there.
-const ROOT_CA_AWAITED: SignedDuration = SignedDuration::from_mins(10);
 
 /// Fills until `cancel`.
 pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
@@ -47,6 +50,7 @@ async fn follow(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
     let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Followed::of(storage, &key)) else { return };
+    let Some(mut authorities) = Authorities::of(storage) else { return };
     let mut news = storage.caches.news_of(&kinds);
     let mut wanting = BTreeSet::new();
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
@@ -55,25 +59,53 @@ async fn follow(storage: &Storage, keys: &Keys) {
         let secrets = tokio::select! {
             () = news.changed() => concerned(&mut own, &mut accounts),
             // One that is gone by now needs nothing.
-            _ = again.tick(), if !wanting.is_empty() => {
+            _ = again.tick(), if !(wanting.is_empty() && authorities.given.is_empty()) => {
+                wanting.extend(authorities.take_outdated(&own.cache));
                 std::mem::take(&mut wanting).iter().filter_map(|key: &String| own.cache.get(key)).collect()
             }
         };
         for object in secrets.iter().filter(|object| is_for_token(object)) {
             let secret = object.encoded.value();
             let (namespace, name) = (meta::namespace(&secret), meta::name(&secret));
+            authorities.given.insert(key_of(resource, namespace, name), authorities.now_in(namespace));
             let filled = fill(storage, keys, resource, &secret).await;
             let filled = filled.inspect_err(|status| tracing::debug!(namespace, name, %status, "a Secret may have no token yet"));
-            if filled.is_err() || awaits_authority(&secret, Timestamp::now()) {
+            if filled.is_err() {
                 wanting.insert(key_of(resource, namespace, name));
             }
         }
     }
 }
 
-fn awaits_authority(secret: &Value, now: Timestamp) -> bool {
-    let created = meta::text(secret, "creationTimestamp").parse();
-    secret["data"]["ca.crt"].is_null() && created.is_ok_and(|created| now.duration_since(created) < ROOT_CA_AWAITED)
+/// Which authority each Secret was filled by. ConfigMaps are looked up now and then: to follow them would cost each write of one.
+struct Authorities {
+    maps: Arc<ResourceCache>,
+    /// By the keys of Secrets.
+    given: BTreeMap<String, Option<Arc<CachedObject>>>,
+}
+
+impl Authorities {
+    fn of(storage: &Storage) -> Option<Self> {
+        Some(Self { maps: storage.caches.of(registry::of(&CONFIG_MAPS)?)?, given: BTreeMap::new() })
+    }
+
+    fn now_in(&self, namespace: &str) -> Option<Arc<CachedObject>> {
+        self.maps.get(&key_of(self.maps.resource, namespace, ROOT_CA))
+    }
+
+    /// Forgets the Secrets that are gone, or whose authority has come or changed; returns their keys.
+    fn take_outdated(&mut self, secrets: &ResourceCache) -> Vec<String> {
+        let mut outdated = Vec::new();
+        for (key, given) in std::mem::take(&mut self.given) {
+            let now = secrets.get(&key).map(|secret| self.now_in(secret.namespace()));
+            if now.is_some_and(|now| now.as_ref().map(Arc::as_ptr) == given.as_ref().map(Arc::as_ptr)) {
+                self.given.insert(key, given);
+            } else {
+                outdated.push(key);
+            }
+        }
+        outdated
+    }
 }
 
 fn is_for_token(secret: &CachedObject) -> bool {
@@ -269,5 +301,17 @@ mod tests {
         send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } })).await;
         let encoded = BASE64_STANDARD.encode("late");
         testing::eventually(async || stored(&handle, "builder").filter(|secret| secret["data"]["ca.crt"] == encoded)).await;
+    }
+
+    #[tokio::test]
+    async fn a_secret_follows_its_authority_when_that_changes() {
+        let handle = testing::server().await;
+        send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "old" } })).await;
+        filled(&handle, "builder", &[]).await;
+        let first = stored(&handle, "builder").unwrap();
+        send(&handle, Method::PATCH, &format!("configmaps/{ROOT_CA}"), json!({ "data": { "ca.crt": "new" } })).await;
+        let is_new = |secret: &Value| secret["data"]["ca.crt"] == BASE64_STANDARD.encode("new");
+        let second = testing::eventually(async || stored(&handle, "builder").filter(is_new)).await;
+        assert_eq!(second["data"]["token"], first["data"]["token"]);
     }
 }

@@ -29,22 +29,22 @@ pub fn check(index: &Index, user: &UserInfo, key: &ResourceKey, new: &Value, old
     if is_role { write.check_role() } else { write.check_binding() }
 }
 
-/// The right that lets a user hand out with a role or binding what it does not hold itself.
+/// The right that lets a user hand out with a role or binding what it does not hold itself. A role counts by the name in the
+/// request's path.
 #[must_use]
-pub fn excuse(key: &ResourceKey, object: &Value) -> Attributes {
-    let metadata = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
+pub fn excuse(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes {
     let reference = RoleRef::deserialize(&object["roleRef"]).unwrap_or_default();
     let (verb, resource, name) = match (key.plural, reference.kind.as_str()) {
-        ("roles" | "clusterroles", _) => ("escalate", key.plural, metadata("name")),
+        ("roles" | "clusterroles", _) => ("escalate", key.plural, path_name.to_owned()),
         (_, "ClusterRole") => ("bind", "clusterroles", reference.name),
         _ => ("bind", "roles", reference.name),
     };
     Attributes {
         verb: verb.to_owned(),
         group: GROUP.to_owned(),
-        version: "v1".to_owned(),
+        version: "*".to_owned(),
         resource: resource.to_owned(),
-        namespace: metadata("namespace"),
+        namespace: object["metadata"]["namespace"].as_str().unwrap_or_default().to_owned(),
         name,
         ..Attributes::default()
     }

@@ -102,6 +102,10 @@ impl RoleRef {
         let namespace = if self.kind == "ClusterRole" { "" } else { namespace };
         (namespace.to_owned(), self.name.clone())
     }
+
+    fn not_found(&self) -> String {
+        format!("{}.rbac.authorization.k8s.io {:?} not found", self.kind.to_lowercase(), self.name)
+    }
 }
 
 /// What stands behind one rule that a user holds.
@@ -182,11 +186,7 @@ impl Index {
                     return Decision::Allowed(format!("RBAC: allowed by {}", grant.describe(&holders)));
                 }
                 Some(_) => {}
-                None => {
-                    let role = &grant.binding.role_ref;
-                    let kind = role.kind.to_lowercase();
-                    errors.push(format!("{kind}.rbac.authorization.k8s.io {:?} not found", role.name));
-                }
+                None => errors.push(grant.binding.role_ref.not_found()),
             }
         }
         errors.dedup();
@@ -205,6 +205,16 @@ impl Index {
             .filter_map(|grant| self.rules_of(&grant.binding.role_ref, grant.namespace))
             .flatten()
             .cloned()
+            .collect()
+    }
+
+    /// What is said of the roles that a user is bound to in a namespace and that are not there, of each once.
+    #[must_use]
+    pub fn missing_roles(&self, user: &UserInfo, namespace: &str) -> BTreeSet<String> {
+        let holders = holders(user);
+        self.grants(&holders, namespace)
+            .filter(|grant| !self.roles.contains_key(&grant.binding.role_ref.key(grant.namespace)))
+            .map(|grant| grant.binding.role_ref.not_found())
             .collect()
     }
 

@@ -230,13 +230,13 @@ pub fn rules_status(authorizer: &Authorizer, has_webhook: bool, user: &UserInfo,
     }
     let rules = authorizer.roles().rules_for(user, namespace);
     let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) = rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
-    let silent = [("node authorizer", authorizer.node(user).is_some()), ("webhook authorizer", has_webhook)];
-    let errors: Vec<String> = silent
-        .into_iter()
-        .filter(|(_, decides)| *decides)
-        .map(|(name, _)| format!("{name} does not support user rule resolution"))
-        .collect();
-    let mut status = json!({"resourceRules": resource, "nonResourceRules": path, "incomplete": !errors.is_empty()});
+    let silent = |name: &str, decides: bool| decides.then(|| format!("{name} authorizer does not support user rule resolution"));
+    let (node, webhook) = (silent("node", authorizer.node(user).is_some()), silent("webhook", has_webhook));
+    // A role that is not there hides no rules.
+    let incomplete = node.is_some() || webhook.is_some();
+    let missing = authorizer.roles().missing_roles(user, namespace);
+    let errors: Vec<String> = node.into_iter().chain(missing).chain(webhook).collect();
+    let mut status = json!({"resourceRules": resource, "nonResourceRules": path, "incomplete": incomplete});
     match errors.as_slice() {
         [] => {}
         [one] => status["evaluationError"] = json!(one),
@@ -382,5 +382,18 @@ mod tests {
         let status = rules_status(&authorizer(), true, &alice, &json!({"namespace": "a"})).unwrap();
         let error = "webhook authorizer does not support user rule resolution";
         assert_eq!((&status["incomplete"], &status["evaluationError"]), (&json!(true), &json!(error)));
+    }
+
+    #[test]
+    fn a_role_that_is_bound_and_not_there_is_told_once_and_hides_no_rules() {
+        let mut index = Index::default();
+        let binding = json!({"roleRef": {"kind": "Role", "name": "gone"}, "subjects": [{"kind": "User", "name": "alice"}]});
+        for name in ["one", "other"] {
+            index.set_binding("a", name, Some(binding.to_string().as_bytes()));
+        }
+        let alice = UserInfo::authenticated("alice", [""; 0]);
+        let status = rules_status(&Authorizer::with_roles(index), false, &alice, &json!({"namespace": "a"})).unwrap();
+        let error = "role.rbac.authorization.k8s.io \"gone\" not found";
+        assert_eq!((&status["incomplete"], &status["evaluationError"]), (&json!(false), &json!(error)));
     }
 }

@@ -139,8 +139,10 @@ impl Caches {
                 Some((cache, Update::Unreadable(key, why)))
             }
             Err(ReadError::Malformed(error)) => {
-                tracing::error!(key, %error, "a stored object cannot be read; it is left out");
-                None
+                tracing::error!(key, %error, "a stored object cannot be read");
+                // What was never shown is left out. What was must not seem deleted: its dependents would go with it.
+                let was_shown = cache.get(key).is_some();
+                was_shown.then(|| (cache, Update::Unreadable(key, error.to_string())))
             }
         }
     }

@@ -66,7 +66,7 @@ impl Event {
 pub(super) enum Update<'a> {
     /// It has this object.
     Put(Arc<CachedObject>),
-    /// What it has cannot be decrypted, and why.
+    /// What it has cannot be decrypted, or no longer decoded, and why.
     Unreadable(&'a str, String),
     /// It is gone.
     Delete(&'a str),
@@ -88,7 +88,7 @@ pub struct Window {
 #[derive(Default)]
 struct State {
     objects: Snapshot,
-    /// Objects that cannot be decrypted, with the reason: by nobody's fault there are none.
+    /// Objects that cannot be read, with the reason: by nobody's fault there are none.
     unreadable: BTreeMap<Arc<str>, String>,
     events: VecDeque<Arc<Event>>,
     /// Sequence number of the first event in `events`.
@@ -215,13 +215,13 @@ impl ResourceCache {
         self.interests.lose();
     }
 
-    /// Why an object cannot be decrypted; `None` for all others.
+    /// Why an object cannot be read; `None` for all others.
     #[must_use]
     pub fn unreadable(&self, key: &str) -> Option<String> {
         self.state.read().unreadable.get(key).cloned()
     }
 
-    /// The first object under a prefix that cannot be decrypted, with the reason.
+    /// The first object under a prefix that cannot be read, with the reason.
     #[must_use]
     pub fn first_unreadable(&self, prefix: &str) -> Option<(Arc<str>, String)> {
         let state = self.state.read();

@@ -437,3 +437,15 @@ async fn a_name_is_one_definitions_until_that_one_goes() {
     let second = eventually(async || accepted().await.filter(|names| names.len() == 1 && *names != first)).await;
     assert_ne!(first, second);
 }
+
+#[tokio::test]
+async fn nothing_is_stored_that_is_too_deep_to_be_read_again() {
+    let handle = established().await;
+    assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
+    // The patch can be read; the owners of its fields, which lie deeper, could not.
+    for (levels, code) in [(124, StatusCode::BAD_REQUEST), (20, StatusCode::OK)] {
+        let patch = json!({"status": (0..levels).fold(json!(1), |inner, _| json!({ "a": inner }))}).to_string();
+        let media = [("content-type", "application/merge-patch+json")];
+        assert_eq!(send(&handle, Method::PATCH, &format!("{FOOS}/a/status"), &media, patch).await.code, code, "{levels}");
+    }
+}

@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kontiki_api::field::FieldError;
+use kontiki_api::{decode::read_base64, field::FieldError};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -169,7 +168,7 @@ impl Rule {
         let link = |entry: &ProviderEntry| match entry.keys() {
             Some((algorithm, _, keys)) => {
                 let key = |key: &Key| {
-                    let cipher = algorithm.with_key(&BASE64_STANDARD.decode(&key.secret).ok()?)?;
+                    let cipher = algorithm.with_key(&read_base64(&key.secret)?)?;
                     Some((format!("{}:", key.name), Provider::Key(cipher)))
                 };
                 let keys = Chain::new(keys.iter().filter_map(key).collect(), algorithm.unmatched());
@@ -256,14 +255,14 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
         return errors;
     }
     let hidden = json!("REDACTED");
-    match BASE64_STANDARD.decode(&key.secret) {
-        Err(_) => errors.push(FieldError::invalid(secret, &hidden, "secrets must be base64 encoded")),
-        Ok(bytes) if !algorithm.key_lengths().contains(&bytes.len()) => {
+    match read_base64(&key.secret) {
+        None => errors.push(FieldError::invalid(secret, &hidden, "secrets must be base64 encoded")),
+        Some(bytes) if !algorithm.key_lengths().contains(&bytes.len()) => {
             let lengths = algorithm.key_lengths().iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
             let detail = format!("secret is not of the expected length, got {}, expected one of [{lengths}]", bytes.len());
             errors.push(FieldError::invalid(secret, &hidden, detail));
         }
-        Ok(_) => {}
+        Some(_) => {}
     }
     errors
 }

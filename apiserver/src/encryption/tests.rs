@@ -341,3 +341,15 @@ fn mistakes_are_told_in_kubernetes_words_and_tell_no_secret() {
         assert!(Rules::parse(text.as_bytes()).is_err(), "{text}");
     }
 }
+
+#[test]
+fn a_key_is_the_same_with_the_end_of_its_line() {
+    let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
+    let [bare, with_end] = ["", "\r\n"].map(|end| {
+        let provider = json!({ "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] } });
+        let rules = watch::channel(rules(&[rule(&["secrets"], &[provider])])).1;
+        Encryption::of(rules, Metrics::new("a"), false, Root::default())
+    });
+    let sealed = bare.seal(secrets, KEY, "{}".into()).unwrap();
+    assert!(with_end.open(secrets, KEY, &sealed).is_ok());
+}

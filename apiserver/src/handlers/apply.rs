@@ -33,6 +33,8 @@ use crate::{
 
 /// Media type of the patch.
 pub const MEDIA_TYPE: &str = "application/apply-patch+yaml";
+/// How often a creation is tried while it is told that the object exists: admission may say so too, and for ever.
+const CREATE_ATTEMPTS: u32 = 4;
 
 /// What is applied.
 pub struct Applied {
@@ -138,11 +140,12 @@ pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource,
         resource.strategy.set_defaults(&mut object);
         Ok(object)
     };
+    let mut attempt = 1;
     loop {
         let onto = |old: &Value| merge(Some(old)).map(|object| resource.to_stored(object));
         let changed = write::change_with(server, call, resource, part, Owners::Applied, onto).await;
         match changed {
-            Err(status) if status.code == 404 && part == Part::Main => {}
+            Err(status) if write::is_missing(&status, call, resource) && part == Part::Main => {}
             changed => return changed,
         }
         let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
@@ -157,7 +160,7 @@ pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource,
         }
         match write::create_object(server, call, resource, object, Owners::Applied).await {
             // Somebody else was faster: apply to theirs.
-            Err(status) if status.reason == "AlreadyExists" => {}
+            Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => attempt += 1,
             created => return created,
         }
     }

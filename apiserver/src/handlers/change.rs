@@ -31,8 +31,6 @@ pub(super) struct Change<'a> {
     pub part: Part,
     pub owners: Owners<'a>,
     pub request: &'a Request<'a>,
-    /// Whether the client sent a patch: then the object's identity is no condition but something that cannot change.
-    pub is_patch: bool,
 }
 
 /// What becomes of an object that is changed.
@@ -101,7 +99,8 @@ impl Change<'_> {
             // Here Kubernetes names the resource in the kind's place.
             return Err(Status::invalid(key.group, key.plural, name, &[error]));
         }
-        if !self.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
+        // For a patch the object's identity is no condition but something that cannot change.
+        if !self.request.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
             return Err(other_object(self.resource, new, meta::uid(old)));
         }
         Ok(())

@@ -272,11 +272,16 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
     let (mut first, owners) = (Some(read()?), Owners::Written(&options.manager));
     let sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     match change_with(server, call, resource, part, owners, sent).await {
-        Err(status) if status.code == 404 && part == Part::Main && resource.stored().is_created_by_update() => {
+        Err(status) if is_missing(&status, call, resource) && part == Part::Main && resource.stored().is_created_by_update() => {
             create_by_update(server, call, resource, read()?, owners).await
         }
         changed => changed,
     }
+}
+
+/// Whether a change has not found its object. Admission may refuse one that is there with the same code.
+pub(super) fn is_missing(status: &Status, call: &Call, resource: &Resource) -> bool {
+    *status == Status::not_found(resource.key.group, resource.key.plural, &call.info.name)
 }
 
 /// An update of an object that is not there creates it, for the kinds that say so.
@@ -338,8 +343,7 @@ pub async fn change_with(
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let request = Request::of(call, resource, Operation::Update, &call.info.name)?;
-    let is_patch = request.is_patch && matches!(owners, Owners::Written(_));
-    let change = Change { server, resource, part, owners, request: &request, is_patch };
+    let change = Change { server, resource, part, owners, request: &request };
     let mut allocation = Allocation::new(server);
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let mut has_owners = true;

@@ -104,7 +104,7 @@ impl Plugin for MutatingAdmissionPolicy {
             return Ok(());
         }
         let keys = (&MUTATING_ADMISSION_POLICIES, &MUTATING_ADMISSION_POLICY_BINDINGS);
-        let bound = select(server, keys, &self.0, request, object, old);
+        let bound = select(server, keys, &self.0, request, object, old).await;
         if bound.is_empty() {
             return Ok(());
         }

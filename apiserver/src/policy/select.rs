@@ -50,14 +50,31 @@ impl Bound {
 }
 
 /// Everything that applies, in the order of the policies' names.
-pub fn select(
+pub async fn select(
+    server: &ApiServer,
+    kinds: (&ResourceKey, &ResourceKey),
+    concerns: &Concerns,
+    request: &Request<'_>,
+    object: &Value,
+    old: &Value,
+) -> Vec<Bound> {
+    let mut bound = Vec::new();
+    for (policy, binding, matched) in applying(server, kinds, concerns, request, object, old) {
+        let parameters = Box::pin(parameters(server, &policy, &binding, request)).await;
+        bound.push(Bound { policy, binding, matched, parameters });
+    }
+    bound
+}
+
+/// The policies and bindings that match, with the resource as which they do.
+fn applying(
     server: &ApiServer,
     (policies, bindings): (&ResourceKey, &ResourceKey),
     concerns: &Concerns,
     request: &Request<'_>,
     object: &Value,
     old: &Value,
-) -> Vec<Bound> {
+) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
     let policies = lookup::few(server, policies);
     if !concerns.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
         return Vec::new();
@@ -69,8 +86,7 @@ pub fn select(
         let name = meta::name(policy);
         for binding in bindings.iter().filter(|binding| binding["spec"]["policyName"] == name) {
             if narrows(&matcher, &binding["spec"]["matchResources"], object, old) {
-                let parameters = parameters(server, policy, binding, request);
-                bound.push(Bound { policy: Arc::clone(policy), binding: Arc::clone(binding), matched, parameters });
+                bound.push((Arc::clone(policy), Arc::clone(binding), matched));
             }
         }
     }
@@ -95,8 +111,8 @@ fn lets_in(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
     matcher.is_selected_by(resources, object, old) && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
 }
 
-/// The parameters that a binding refers to.
-fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
+/// The parameters that a binding refers to, in the version that its policy names.
+async fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
     let (kind, reference) = (&policy["spec"]["paramKind"], &binding["spec"]["paramRef"]);
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
@@ -121,15 +137,18 @@ fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Req
     };
     let cache = server.storage.caches.of(resource).ok_or("params are not cached")?;
     let name = text(reference, "name");
-    let found: Vec<Value> = if name.is_empty() {
+    let found: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
         let snapshot = cache.snapshot();
-        snapshot.labelled(&keys::collection(resource, &namespace), &selector).map(|object| object.encoded.value()).collect()
+        snapshot.labelled(&keys::collection(resource, &namespace), &selector).cloned().collect()
     } else {
-        cache.get(&keys::object(resource, &namespace, &name)).map(|object| object.encoded.value()).into_iter().collect()
+        cache.get(&keys::object(resource, &namespace, &name)).into_iter().collect()
     };
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
         return binding_fails("no params found for policy binding with `Deny` parameterNotFoundAction");
     }
-    Ok(found)
+    match server.storage.serve_all(resource, found).await {
+        Ok(served) => Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect()),
+        Err(status) => binding_fails(&status.message),
+    }
 }

@@ -305,3 +305,32 @@ async fn no_selector_of_objects_selects_a_connection() {
     let answer = testing::send(&handle, Method::GET, "/api/v1/namespaces/default/pods/a/proxy/x", &[], String::new()).await;
     assert_eq!(answer.code, 404, "it is admitted, and there is no such pod: {}", answer.json());
 }
+
+#[tokio::test]
+async fn parameters_come_in_the_version_that_the_policy_names() {
+    let schema = json!({ "openAPIV3Schema": { "type": "object" } });
+    let version = |name: &str| json!({ "name": name, "served": true, "storage": name == "v1", "schema": schema });
+    let definition = json!({ "metadata": { "name": "foos.example.com" }, "spec": {
+        "group": "example.com", "scope": "Namespaced", "names": { "plural": "foos", "kind": "Foo" },
+        "versions": [version("v1"), version("v2")],
+    } });
+    let custom = json!({ "apiVersion": "example.com/v1", "kind": "Foo", "metadata": { "name": "a" } });
+    let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "d" });
+    let scaler = json!({ "metadata": { "name": "a" }, "spec": { "scaleTargetRef": target, "maxReplicas": 2 } });
+    for (path, object, named, kind) in [
+        ("/apis/example.com/v1/namespaces/default/foos", custom, "example.com/v2", "Foo"),
+        ("/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers", scaler, "autoscaling/v1", "HorizontalPodAutoscaler"),
+    ] {
+        let handle = testing::server().await;
+        configure(&handle, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).await;
+        testing::eventually(async || (post(&handle, path, &object).await.code == 201).then_some(())).await;
+        let validations = json!([{ "expression": "false", "messageExpression": "'as ' + params.apiVersion" }]);
+        let policy = policy(json!({ "paramKind": { "apiVersion": named, "kind": kind }, "validations": validations }));
+        configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy).await;
+        let reference = json!({ "name": "a", "parameterNotFoundAction": "Deny" });
+        let binding = binding(reference, json!({ "validationActions": ["Deny"] }));
+        configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+        let answer = post(&handle, MAPS, &map("x", json!({}), json!({}))).await.json();
+        assert!(answer["message"].as_str().unwrap().ends_with(&format!("as {named}")), "{answer}");
+    }
+}

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use kontiki_api::{
+    expressions::told_message,
     resources::{VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS},
     status::Status,
 };
@@ -93,10 +94,9 @@ fn failed_message(validation: &Value, expression: &str, scope: &Scope<'_>, budge
     let made = text(validation, "messageExpression");
     if !made.is_empty()
         && let Ok(CelValue::String(message)) = scope.evaluate(made, budget)
-        && !message.trim().is_empty()
-        && !message.contains('\n')
+        && let Some(message) = told_message(&message)
     {
-        return message.trim().to_owned();
+        return message;
     }
     match text(validation, "message").trim() {
         "" => format!("failed expression: {}", expression.trim()),
@@ -161,7 +161,7 @@ impl Plugin for ValidatingAdmissionPolicy {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
         let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), Rights::of(server));
         // The first refusal is told, warnings and annotations are those of all.
-        for bound in select(server, keys, &self.0, request, object, old) {
+        for bound in select(server, keys, &self.0, request, object, old).await {
             let began = Instant::now();
             let answer = Box::pin(ask(server, request, &bound, &rights, (object, old), &mut annotations)).await;
             observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);
@@ -238,5 +238,13 @@ mod tests {
         let broken = json!({"expression": "object.spec.none > 1"});
         check(broken.clone(), false, &["expression 'object.spec.none > 1' resulted in error: no such key: none"]);
         check(broken, true, &[]);
+    }
+
+    #[test]
+    fn a_message_that_is_made_is_one_line_of_bounded_length_once_trimmed() {
+        let longest = "x".repeat(5 * 1024);
+        for (made, told) in [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")] {
+            check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[told]);
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use kontiki_api::{
-    object::{Encoded, stored_bytes},
+    object::{Encoded, readable_bytes, stored_bytes},
     registry::Resource,
     resources::EVENTS,
     status::Status,
@@ -101,12 +101,12 @@ impl Storage {
     pub(super) async fn both_bytes(&self, resource: &Resource, object: Value) -> Result<(Bytes, Bytes), Status> {
         match self.to_stored(resource, &object).await? {
             Cow::Borrowed(_) => {
-                let bytes = stored_bytes(&object);
+                let bytes = readable_bytes(&object)?;
                 Ok((bytes.clone(), bytes))
             }
             Cow::Owned(converted) => {
-                let stored = stored_bytes(&converted);
-                Ok((stored_bytes(&self.to_served(resource, converted).await?), stored))
+                let stored = readable_bytes(&converted)?;
+                Ok((readable_bytes(&self.to_served(resource, converted).await?)?, stored))
             }
         }
     }

@@ -33,11 +33,18 @@ pub struct FaultyStore {
     others: Mutex<Option<Others>>,
 }
 
-/// What others do about the time of the next transaction on a key.
+/// What others do about the time of the next request for a key.
 struct Others {
     key: String,
-    is_after: bool,
+    moment: Moment,
     act: BoxFuture<'static, ()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Moment {
+    BeforeTransaction,
+    AfterTransaction,
+    AfterRead,
 }
 
 impl FaultyStore {
@@ -48,16 +55,21 @@ impl FaultyStore {
 
     /// Lets others act just before the next transaction on a key.
     pub fn before(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(Others { key: key.to_owned(), is_after: false, act: Box::pin(act) });
+        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
     }
 
     /// Lets others act after the next transaction on a key, before whoever has sent it hears of anything.
     pub fn after(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(Others { key: key.to_owned(), is_after: true, act: Box::pin(act) });
+        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterTransaction, act: Box::pin(act) });
     }
 
-    async fn let_others(&self, key: &[u8], is_after: bool) {
-        let others = self.others.lock().take_if(|others| others.key.as_bytes() == key && others.is_after == is_after);
+    /// Lets others act after the next read that begins at a key.
+    pub fn after_read(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
+        *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
+    }
+
+    async fn let_others(&self, key: &[u8], moment: Moment) {
+        let others = self.others.lock().take_if(|others| others.key.as_bytes() == key && others.moment == moment);
         if let Some(others) = others {
             others.act.await;
         }
@@ -74,9 +86,9 @@ impl Kv for FaultyStore {
             return Err(Error::NoSpace);
         }
         let key = request.compare.first().map(|compare| compare.key.clone()).unwrap_or_default();
-        self.let_others(&key, false).await;
+        self.let_others(&key, Moment::BeforeTransaction).await;
         let answer = self.whole.txn(request).await?;
-        self.let_others(&key, true).await;
+        self.let_others(&key, Moment::AfterTransaction).await;
         if answer.succeeded && self.loses_answers { Err(Error::TimeoutConnectionLost) } else { Ok(answer) }
     }
 
@@ -84,7 +96,10 @@ impl Kv for FaultyStore {
         if self.is_silent.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
-        self.whole.range(request).await
+        let key = request.key.clone();
+        let answer = self.whole.range(request).await;
+        self.let_others(&key, Moment::AfterRead).await;
+        answer
     }
 
     async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {

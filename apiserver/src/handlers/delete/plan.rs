@@ -52,10 +52,10 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
         (None, seconds) => (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now)),
     };
     let waits = |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    // Of a namespace alone these are finalizers; elsewhere it is a field like any other.
-    let is_emptied = resource.key != NAMESPACES || !waits(object.at("/spec/finalizers"));
-    let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
     let begins = !meta::is_deleting(&object);
+    // Of a namespace alone these are finalizers; elsewhere it is a field like any other. Its first deletion only begins its end.
+    let is_emptied = resource.key != NAMESPACES || !(begins || waits(object.at("/spec/finalizers")));
+    let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
     // What may take its time is shown with its end also where that is now.
     if (begins || left.is_some()) && (!is_gone || grace.is_some()) {
         set_end(resource, &mut object, seconds, deadline);

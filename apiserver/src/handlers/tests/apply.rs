@@ -1,6 +1,10 @@
 //! Server-side apply and the owners of fields.
 
+use bytes::Bytes;
+use http_body_util::Full;
+
 use super::*;
+use crate::testing::extension::{self, Extension};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
@@ -175,4 +179,52 @@ async fn labels_of_a_job_are_owned_unless_the_server_makes_them_up() {
     };
     assert_eq!(owned("a", json!({"app": "x"})).await, json!({".": {}, "f:app": {}}));
     assert_eq!(owned("b", json!({"job-name": "b"})).await, json!({".": {}, "f:job-name": {}}));
+}
+
+#[tokio::test]
+async fn what_has_outgrown_the_annotation_of_kubectl_is_applied_without_it() {
+    const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
+    let handle = testing::server().await;
+    let (mut before, mut config) = (config_map("a"), config_map("a"));
+    before["metadata"]["annotations"] = json!({ ANNOTATION: config.to_string(), "other": "stays" });
+    assert_eq!(post(&handle, MAPS, &before).await.code, StatusCode::CREATED);
+    config["data"]["large"] = json!("x".repeat(300_000));
+    let answer = apply(&handle, &format!("{MAPS}/a"), "fieldManager=kubectl", &config).await;
+    assert_eq!(answer.code, StatusCode::OK, "{}", answer.json()["message"]);
+    assert_eq!(answer.json()["metadata"]["annotations"], json!({"other": "stays"}));
+}
+
+#[tokio::test]
+async fn an_apply_cannot_change_the_uid() {
+    let handle = with_maps(&["a"]).await;
+    let mut config = config_map("a");
+    config["metadata"]["uid"] = json!("another");
+    let refused = apply(&handle, &format!("{MAPS}/a"), "fieldManager=x", &config).await.json();
+    assert_eq!(refused["message"], "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable");
+}
+
+/// A webhook that refuses with the codes of the store.
+async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<Bytes>> {
+    let review: Value = serde_json::from_slice(request.body()).unwrap();
+    let (code, reason) = if review["request"]["operation"] == "CREATE" { (409, "AlreadyExists") } else { (404, "NotFound") };
+    let response = json!({"uid": review["request"]["uid"], "allowed": false, "status": {"code": code, "reason": reason}});
+    extension::json(200, &json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}))
+}
+
+#[tokio::test]
+async fn an_apply_ends_with_what_a_webhook_says_whatever_its_code() {
+    let handle = with_maps(&["a"]).await;
+    let webhook = Extension::start(&["localhost"], None, like_the_store).await;
+    let hook = json!({
+        "name": "a.example.com", "clientConfig": webhook.client_config("/a"), "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+        "rules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}],
+    });
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    let made = post(&handle, path, &json!({"metadata": {"name": "hooks"}, "webhooks": [hook]})).await.json();
+    handle.server().storage.wait_for(version(&made)).await.unwrap();
+    for (name, reason) in [("a", "NotFound"), ("b", "AlreadyExists")] {
+        let refused = apply(&handle, &format!("{MAPS}/{name}"), "fieldManager=x", &config_map(name)).await.json();
+        assert_eq!(refused["message"], format!("admission webhook \"a.example.com\" denied the request: {reason}"));
+    }
 }

@@ -110,3 +110,16 @@ async fn an_eviction_that_is_not_meant_leaves_the_pod_as_it_is() {
         assert_eq!(version(&get(&handle, path).await.json()), version(&pod), "{eviction}");
     }
 }
+
+#[tokio::test]
+async fn a_namespace_without_finalizers_goes_at_the_second_deletion() {
+    let (handle, path) = (testing::server().await, "/api/v1/namespaces/n");
+    let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": []}});
+    assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
+    let finalized = testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &[], namespace.to_string()).await;
+    assert_eq!(finalized.code, StatusCode::OK);
+    assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
+    assert_eq!(get(&handle, path).await.json()["status"]["phase"], "Terminating");
+    assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
+    assert_eq!(get(&handle, path).await.code, StatusCode::NOT_FOUND);
+}

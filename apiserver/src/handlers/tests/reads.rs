@@ -1,8 +1,11 @@
 //! Lists and gets: versions, pages, waits.
 
+use std::sync::Arc;
+
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 
 use super::*;
+use crate::{service::Options, testing::faulty::FaultyStore};
 
 #[tokio::test]
 async fn pages_are_of_one_revision() {
@@ -49,6 +52,30 @@ async fn the_past_is_listed_until_it_is_compacted() {
     let token = gone["metadata"]["continue"].as_str().unwrap();
     let rest = get(&handle, &format!("{MAPS}?continue={token}")).await.json();
     assert_eq!(names(&rest), ["b", "c"]);
+}
+
+#[tokio::test]
+async fn a_page_whose_revision_is_compacted_while_it_is_read_is_offered_from_its_beginning() {
+    let kv = Arc::<FaultyStore>::default();
+    let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+    // More than is read from history at a time.
+    let all: Vec<String> = (100..700).map(|number| number.to_string()).collect();
+    let mut then = 0;
+    for name in &all {
+        then = version(&post(&handle, MAPS, &config_map(name)).await.json());
+    }
+    let revision = version(&post(&handle, &MAPS.replace("default", "kube-public"), &config_map("a")).await.json());
+    let store = Arc::clone(&handle.server().options.kv);
+    kv.after_read("/registry/configmaps/default/100\0", async move {
+        store.compact(kontiki_proto::etcdserverpb::CompactionRequest { revision, ..Default::default() }).await.unwrap();
+    });
+    let page = format!("{MAPS}?limit=1000&fieldSelector=metadata.name!%3Dx");
+    let token = BASE64_URL_SAFE_NO_PAD.encode(json!({"v": "meta.k8s.io/v1", "rv": then, "start": "100\0"}).to_string());
+    let gone = get(&handle, &format!("{page}&continue={token}")).await.json();
+    assert_eq!((&gone["code"], &gone["reason"]), (&json!(410), &json!("Expired")));
+    let token = gone["metadata"]["continue"].as_str().unwrap();
+    let rest = get(&handle, &format!("{page}&continue={token}")).await.json();
+    assert_eq!(names(&rest), &all[1..]);
 }
 
 #[tokio::test]

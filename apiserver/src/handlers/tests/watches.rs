@@ -267,3 +267,36 @@ async fn nobody_sees_a_part_of_what_one_write_has_done() {
     let changed = async || Some(cache.snapshot().under(prefix).count()).filter(|count| *count != COUNT);
     assert_eq!(testing::eventually(changed).await, 0);
 }
+
+#[tokio::test]
+async fn a_watch_whose_time_is_up_ends_though_it_has_more_to_tell() {
+    let handle = testing::server().await;
+    let then = version(&get(&handle, MAPS).await.json());
+    for number in 0..=crate::limits::WATCH_BATCH {
+        post(&handle, MAPS, &config_map(&number.to_string())).await;
+    }
+    handle.server().storage.catch_up().await.unwrap();
+    let mut watcher = watch(&handle, &format!("resourceVersion={then}&timeoutSeconds=1"), "application/json").await;
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(2)).await;
+    let mut told = 0;
+    while watcher.next().await.is_some() {
+        told += 1;
+    }
+    assert!(told <= crate::limits::WATCH_BATCH, "{told}");
+}
+
+#[tokio::test]
+async fn an_object_that_can_no_longer_be_decoded_is_neither_shown_as_it_was_nor_as_gone() {
+    let handle = with_maps(&["a", "b"]).await;
+    let then = version(&get(&handle, MAPS).await.json());
+    let (key, value) = ("/registry/configmaps/default/a".into(), "[]".into());
+    let broken = kontiki_proto::etcdserverpb::PutRequest { key, value, ..Default::default() };
+    handle.server().storage.kv.put(broken).await.unwrap();
+    for (path, code) in [("/a", 500), ("", 500), ("/b", 200)] {
+        assert_eq!(get(&handle, &format!("{MAPS}{path}")).await.code, code, "{path}");
+    }
+    let mut watcher = watch(&handle, &format!("resourceVersion={then}"), "application/json").await;
+    let error = watcher.next().await.unwrap();
+    assert_eq!((&error["type"], &error["object"]["code"]), (&json!("ERROR"), &json!(500)));
+}

@@ -237,7 +237,12 @@ impl Watch {
                     self.write_event(event).await?;
                 }
                 self.send().await?;
-                rested = Instant::now() + watch_rest(subscription.company());
+                let now = Instant::now();
+                // A client that never catches up would never come to the wait below.
+                if now >= self.deadline {
+                    return Err(Ended);
+                }
+                rested = now + watch_rest(subscription.company());
             }
             self.reached = self.reached.max(complete);
             let now = Instant::now();
@@ -333,7 +338,7 @@ impl Watch {
     /// An event of the store's history; none of what is no object.
     ///
     /// # Errors
-    /// The object cannot be decrypted: who watches has to list, and is told why there too.
+    /// The object cannot be decrypted, or no longer decoded: who watches has to list, and is told why there too.
     fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
         let Some(pair) = &event.kv else { return Ok(None) };
         let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
@@ -350,7 +355,10 @@ impl Watch {
         };
         let before = event.prev_kv.as_ref().map(object).transpose()?.flatten();
         let change = if event.r#type == mvccpb::event::EventType::Put as i32 {
-            object(pair)?.map(|object| Change::Put(object, before))
+            match (object(pair)?, before) {
+                (None, Some(_)) => return Err(format!("what is stored under {key:?} is no object any more")),
+                (now, before) => now.map(|now| Change::Put(now, before)),
+            }
         } else {
             before.map(Change::Delete)
         };
