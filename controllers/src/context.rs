@@ -37,8 +37,9 @@ use crate::{
     service_cidrs::{IpAddress, ServiceCidr},
     shared::{Followed, Shared},
     stateful_set::StatefulSet,
+    unseen::{self, Unseen},
     volume::{
-        Claim, StorageClass, Volume,
+        Claim, DriverSource, StorageClass, Volume,
         attachment::{Attachment, Driver},
     },
 };
@@ -53,6 +54,8 @@ macro_rules! kinds {
             pub recorder: Recorder,
             /// Tells of what is gone.
             pub departures: Departures,
+            /// Pods that were made and are not shown yet.
+            pub unseen: Unseen,
             $($(#[$doc])* pub $name: Shared<$kind>,)*
         }
 
@@ -60,7 +63,8 @@ macro_rules! kinds {
             fn new(options: Options, cancel: &CancellationToken) -> Self {
                 let client = options.client.clone();
                 let recorder = Recorder::start(client.clone(), "kube-controller-manager", "", cancel.clone());
-                Self { $($name: Shared::with(&client, $key, $options, $index),)* options, recorder, departures: Departures::default() }
+                let (departures, unseen) = (Departures::default(), Unseen::default());
+                Self { $($name: Shared::with(&client, $key, $options, $index),)* options, recorder, departures, unseen }
             }
 
             /// Every kind that is followed.
@@ -132,7 +136,7 @@ kinds! {
     nodes: Node = NODES, all(), no_words;
     /// Leases of nodes.
     leases: Lease = LEASES, within("kube-node-lease"), no_words;
-    /// PersistentVolumes, by claim.
+    /// PersistentVolumes, by claim and by what their driver calls them.
     volumes: Volume = PERSISTENT_VOLUMES, all(), volume_words;
     /// PersistentVolumeClaims.
     claims: Claim = PERSISTENT_VOLUME_CLAIMS, all(), no_words;
@@ -178,8 +182,13 @@ fn pod_words(pod: &Pod) -> Vec<String> {
     words
 }
 
+fn source_word(source: &DriverSource) -> String {
+    format!("source/{}/{}", source.driver, source.volume_handle)
+}
+
 fn volume_words(volume: &Volume) -> Vec<String> {
-    volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name)).collect()
+    let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
+    claim.chain(volume.spec.csi.iter().map(source_word)).collect()
 }
 
 fn pool_word(driver: &str, pool: &str) -> String {
@@ -241,9 +250,10 @@ impl Context {
         self.attachments.indexed(&format!("node/{node}"))
     }
 
-    /// Attachments of a volume to nodes.
-    pub fn attachments_of(&self, volume: &str) -> Vec<Arc<Attachment>> {
-        self.attachments.indexed(&format!("volume/{volume}"))
+    /// Attachments of a driver's volume to nodes, by whichever PersistentVolume names it.
+    pub fn attachments_of(&self, source: &DriverSource) -> Vec<Arc<Attachment>> {
+        let volumes = self.volumes.indexed(&source_word(source));
+        volumes.iter().flat_map(|volume| self.attachments.indexed(&format!("volume/{}", volume.metadata.name))).collect()
     }
 
     /// Slices of a pool of devices.
@@ -265,6 +275,8 @@ impl Context {
 /// Runs controllers until `cancel`.
 pub async fn lead(options: Options, controllers: &[run::Start], cancel: CancellationToken) {
     let context = Arc::new(Context::new(options, &cancel));
+    // First, so that an owner who is woken by its pod waits for it no longer.
+    unseen::listen(&context);
     let controllers: Vec<_> = controllers.iter().map(|start| start(&context, cancel.clone())).collect();
     let followed = context.followed();
     followed.iter().for_each(|kind| kind.start(cancel.clone()));

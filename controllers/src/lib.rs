@@ -13,12 +13,14 @@ mod context;
 mod departures;
 mod discovery;
 mod disruption_target;
+mod pages;
 mod pod_control;
 mod run;
 mod scale;
 mod shared;
 #[cfg(test)]
 mod testing;
+mod unseen;
 mod written;
 
 pub mod autoscaler;

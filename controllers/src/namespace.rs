@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use http::Method;
 use jiff::Timestamp;
 use kontiki_api::resources::{NAMESPACES, PODS, ResourceKey};
-use kontiki_client::{Client, DeleteOptions, Error, ListParams, PropagationPolicy, reflector::ObjectKey};
+use kontiki_client::{Client, DeleteOptions, Error, PropagationPolicy, reflector::ObjectKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -19,14 +19,13 @@ use crate::{
     context::Context,
     discovery::{self, Served},
     model::{Bare, Condition, Meta, conditions, objects},
+    pages,
     run::{self, Reconciled, gone},
     written::write_status,
 };
 
 /// How soon, and how late, a namespace that still holds something is looked at again.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
-/// Objects that are read at a time.
-const PAGE: u32 = 500;
 /// The finalizer that is ours.
 const FINALIZER: &str = "kubernetes";
 
@@ -230,15 +229,7 @@ async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &st
 
 /// Looks at each object, page by page. A kind that is not there any more, or cannot be listed, has none.
 async fn each_object(client: &Client, kind: ResourceKey, namespace: &str, mut look: impl FnMut(Meta)) -> Result<(), Error> {
-    let mut params = ListParams { limit: PAGE, ..ListParams::default() };
-    while let Some(page) = if_served(client.list::<Bare>(kind, namespace, &params).await)? {
-        page.items.into_iter().for_each(|object| look(object.metadata));
-        params.continue_token = page.metadata.continue_token;
-        if params.continue_token.is_empty() {
-            break;
-        }
-    }
-    Ok(())
+    if_served(pages::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await).map(drop)
 }
 
 /// An answer, unless the server has no such thing or no such verb for it.

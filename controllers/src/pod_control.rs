@@ -52,6 +52,15 @@ impl Owner<'_> {
         context.recorder.by(component).event(&self.reference(), type_, reason, message);
     }
 
+    /// Whether the API still has this very owner and does not delete it: the picture may be older than that.
+    pub async fn stands(&self, context: &Context) -> Result<bool, Error> {
+        match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
+            Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
+            Err(error) if error.is_not_found() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// It, as what it manages names it.
     pub fn controller(&self) -> Value {
         json!({
@@ -122,9 +131,8 @@ pub async fn enact<T: Object>(
     if claim.adopt.is_empty() {
         return Ok(own);
     }
-    // The picture may be older than the owner's deletion, and nobody may adopt after that.
-    let fresh: Bare = client.get(owner.key, &owner.meta.namespace, &owner.meta.name).await?;
-    if fresh.metadata.uid != owner.meta.uid || fresh.metadata.is_deleted() {
+    // Nobody may adopt after being deleted.
+    if !owner.stands(context).await? {
         // To go on without the orphans would be to replace them.
         let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
         return Err(Error::Status(Box::new(conflict)));
@@ -163,11 +171,13 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     pod
 }
 
-/// Creates a pod and waits until the reflector shows it: else the next look would create another one.
+/// Creates a pod and waits a while for the reflector to show it. Until it does, the pod is among the context's unseen ones.
 pub async fn create(context: &Context, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
     let namespace = &owner.meta.namespace;
+    let announced = context.unseen.announce(owner.meta);
     match context.client().create::<Value>(PODS, namespace, pod).await {
         Ok(made) => {
+            announced.confirm();
             let name = made["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             owner.tell(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
             seen(|| context.pods.get(namespace, &name).is_some()).await;

@@ -127,6 +127,9 @@ pub fn start_replication(context: &Arc<Context>, cancel: CancellationToken) -> B
 
 async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Reconciled {
     let meta = &set.metadata;
+    if let Some(wait) = context.unseen.wait_of(meta) {
+        return Ok(Some(wait));
+    }
     let owner = Owner { key, meta };
     let mut near = context::near(&context.pods, meta);
     // What has ended is neither counted nor adopted.

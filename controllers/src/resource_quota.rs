@@ -10,9 +10,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::Method;
 use jiff::Timestamp;
 use kontiki_api::{
     quota::{self, Evaluator, ExtendedResources, List},
@@ -30,6 +28,7 @@ use crate::{
     context::Context,
     discovery,
     model::{Meta, objects},
+    pages,
     run::{self, Reconciled},
 };
 
@@ -39,8 +38,6 @@ const RESYNC: Duration = Duration::from_secs(300);
 const CHARGED: Duration = Duration::from_secs(30);
 /// A quota rests this many times as long as it took to count: whole collections are read for it.
 const REST: u32 = 20;
-/// Objects that are read at a time.
-const PAGE: u32 = 500;
 /// Resources that quotas bound under names of their own, and what is counted for them.
 const NAMED: [(&str, &str); 4] =
     [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
@@ -192,21 +189,7 @@ async fn each_object(
     mut look: impl FnMut(&Value) + Send,
 ) -> Result<(), Error> {
     let Some(resource) = resource(client, group, plural).await? else { return Ok(()) };
-    let mut params = ListParams { limit: PAGE, ..ListParams::default() };
-    loop {
-        let path = format!("{}?{}", resource.path(namespace, ""), params.query());
-        let body = match client.request(Method::GET, path.clone(), "", Bytes::new()).await {
-            Err(error) if error.is_not_found() => return Ok(()),
-            found => found?,
-        };
-        let page: kontiki_client::List<Value> =
-            serde_json::from_slice(&body).map_err(|error| Error::Decode { path, message: error.to_string() })?;
-        page.items.iter().for_each(&mut look);
-        params.continue_token = page.metadata.continue_token;
-        if params.continue_token.is_empty() {
-            return Ok(());
-        }
-    }
+    run::gone(pages::each(client, resource, namespace, "", |object: Value| look(&object)).await)
 }
 
 /// A resource: of the registry, or as the server says for groups that came later.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     context::{self, Context},
-    model::{Bare, Meta, Selector, objects},
+    model::{Meta, Selector, objects},
     pod_control::{self, Owner, template_labels},
     run::{gone, seen},
 };
@@ -117,15 +117,6 @@ impl History {
     }
 }
 
-/// Whether the API still has this very owner and does not delete it: the picture may be older than that.
-pub async fn stands(context: &Context, owner: Owner<'_>) -> Result<bool, Error> {
-    match context.client().get::<Bare>(owner.key, &owner.meta.namespace, &owner.meta.name).await {
-        Ok(fresh) => Ok(fresh.metadata.uid == owner.meta.uid && !fresh.metadata.is_deleted()),
-        Err(error) if error.is_not_found() => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
 /// Brings the history of an owner up to date; `None` where the owner turns out to be deleted. `hash_label` is the label that
 /// carries a revision's hash.
 pub async fn sync(
@@ -156,7 +147,7 @@ pub async fn sync(
         }
         Choice::Make(number) => {
             // Its revision may only have been orphaned: for a second one its successor would replace every pod.
-            if !stands(context, owner).await? {
+            if !owner.stands(context).await? {
                 return Ok(None);
             }
             let (made, collisions) = make(context, owner, template, &data, number, collisions, hash_label).await?;

@@ -1,7 +1,5 @@
 //! The size of workloads of whatever kind, by their subresource `scale`.
 
-use bytes::Bytes;
-use http::Method;
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Client, Error};
 use serde::Deserialize;
@@ -43,7 +41,5 @@ pub struct ScaleStatus {
 /// # Errors
 /// There is no such object, or it has no scale; the server does not answer.
 pub async fn read(client: &Client, key: ResourceKey, namespace: &str, name: &str) -> Result<Scale, Error> {
-    let path = format!("{}/scale", key.path(namespace, name));
-    let body = client.request(Method::GET, path.clone(), "", Bytes::new()).await?;
-    serde_json::from_slice(&body).map_err(|error| Error::Decode { path, message: error.to_string() })
+    client.get_subresource(key, namespace, name, "scale").await
 }

@@ -80,6 +80,19 @@ pub async fn asked_within(
     asked.unwrap_or(0)
 }
 
+/// Lets controllers work until they make a request, named by `METHOD PATH`; returns its body, or null if they never do.
+pub async fn first_sent(controllers: &'static [run::Start], objects: impl IntoIterator<Item = Value>, request: &str) -> Value {
+    let api = Api::with(objects, []);
+    let body = || api.0.lock().sent.get(request).cloned();
+    work(controllers, Arc::clone(&api), || body().is_some()).await;
+    serde_json::from_slice(&body().unwrap_or_default()).unwrap_or_default()
+}
+
+/// A list after which no watch tells of anything.
+pub fn frozen(items: &[Value]) -> Value {
+    json!({"metadata": {"resourceVersion": "1000000"}, "items": items})
+}
+
 /// Lets controllers work on these objects until an event says this; says whether one did.
 pub async fn are_told(controllers: &'static [run::Start], objects: impl IntoIterator<Item = Value>, words: &str) -> bool {
     let api = Api::with(objects, []);
@@ -142,6 +155,8 @@ struct Objects {
     documents: BTreeMap<&'static str, Value>,
     /// How often each path was asked for.
     asked: BTreeMap<String, usize>,
+    /// The first body of each `METHOD PATH`.
+    sent: BTreeMap<String, Bytes>,
 }
 
 struct Stored {
@@ -191,6 +206,7 @@ impl Objects {
     fn answer(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
         let path = request.uri().path();
         *self.asked.entry(path.to_owned()).or_default() += 1;
+        self.sent.entry(format!("{} {path}", request.method())).or_insert_with(|| request.body().clone());
         let document = self.documents.get(format!("{} {path}", request.method()).as_str()).or_else(|| self.documents.get(path));
         if let Some(refusal) = document.filter(|document| document["kind"] == "Status") {
             return Err(serde_json::from_value(refusal.clone()).expect("a Status"));

@@ -16,19 +16,17 @@ use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp, ToSpan, civil::Date, tz::TimeZone};
 use kontiki_api::{
     object::{meta, text},
-    resources::{CONFIG_MAPS, PODS, SECRETS, SERVICE_ACCOUNTS},
+    resources::{CONFIG_MAPS, PODS, ResourceKey, SECRETS, SERVICE_ACCOUNTS},
 };
-use kontiki_client::{
-    Client, DeleteOptions, Error, Patch,
-    params::{ListParams, Preconditions},
-    reflector::ObjectKey,
-};
+use kontiki_client::{Client, Error, Patch, reflector::ObjectKey};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::Context,
+    pages,
     run::{self, Reconciled, gone},
+    written::only_version,
 };
 
 const TYPE: &str = "kubernetes.io/service-account-token";
@@ -40,8 +38,6 @@ const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 const TRACKING: (&str, &str) = ("kube-system", "kube-apiserver-legacy-service-account-token-tracking");
 /// How often everything is looked at.
 const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
-/// Objects of one page.
-const PAGE: u32 = 500;
 
 /// What is to be done with a Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,9 +188,8 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
         Action::Delete => {
             tracing::info!(namespace, name, "a token that nobody has used is deleted");
             // Somebody may have used it or taken the mark away: only the version that was judged is deleted.
-            let version = Some(meta::text(secret, "resourceVersion").to_owned());
-            let preconditions = Some(Preconditions { resource_version: version, ..Preconditions::default() });
-            match client.delete(SECRETS, namespace, name, &DeleteOptions { preconditions, ..DeleteOptions::default() }).await {
+            let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
+            match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
                 deleted => gone(deleted),
             }
@@ -202,23 +197,11 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
     }
 }
 
-/// Every object, page by page.
-async fn all(
-    client: &Client,
-    key: kontiki_api::resources::ResourceKey,
-    namespace: &str,
-    field_selector: &str,
-) -> Result<Vec<Value>, Error> {
-    let mut params = ListParams { limit: PAGE, field_selector: field_selector.to_owned(), ..ListParams::default() };
+/// Every object.
+async fn all(client: &Client, key: ResourceKey, namespace: &str, field_selector: &str) -> Result<Vec<Value>, Error> {
     let mut found = Vec::new();
-    loop {
-        let page = client.list::<Value>(key, namespace, &params).await?;
-        found.extend(page.items);
-        if page.metadata.continue_token.is_empty() {
-            return Ok(found);
-        }
-        params.continue_token = page.metadata.continue_token;
-    }
+    pages::each(client, key, namespace, field_selector, |object: Value| found.push(object)).await?;
+    Ok(found)
 }
 
 #[cfg(test)]

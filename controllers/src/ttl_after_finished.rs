@@ -14,6 +14,7 @@ use crate::{
     context::Context,
     job::Job,
     run::{self, Reconciled, gone},
+    written::only_version,
 };
 
 /// How long a Job may stay yet; `None` where that is not limited.
@@ -40,13 +41,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     match left(&job, Timestamp::now()) {
         Some(left) if left.is_zero() => {
             // Somebody may have prolonged its stay: only the version that was judged is deleted.
-            let mut options = DeleteOptions {
-                propagation_policy: Some(PropagationPolicy::Foreground),
-                ..DeleteOptions::with_uid(&job.metadata.uid)
-            };
-            if let Some(conditions) = &mut options.preconditions {
-                conditions.resource_version = Some(job.metadata.resource_version.clone());
-            }
+            let judged = only_version(&job.metadata.uid, &job.metadata.resource_version);
+            let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Foreground), ..judged };
             gone(context.client().delete(JOBS, &key.namespace, &key.name, &options).await).map(|()| None)
         }
         left => Ok(left),

@@ -1,7 +1,7 @@
-//! Writing statuses: only where something differs, and only over the version that was looked at.
+//! Writing statuses where something differs, and deleting: only over the version that was looked at.
 
 use kontiki_api::resources::ResourceKey;
-use kontiki_client::{Error, Patch};
+use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};
 use serde_json::{Value, json};
 
 use crate::{context::Context, model::Meta, run::gone};
@@ -57,6 +57,12 @@ pub async fn write_status(
         Ok(object) => Ok(Some(object)),
         Err(error) => gone(Err(error)).map(|()| None),
     }
+}
+
+/// Deletes an object only if it is still as it was judged.
+pub fn only_version(uid: &str, version: &str) -> DeleteOptions {
+    let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: Some(version.to_owned()) };
+    DeleteOptions { preconditions: Some(preconditions), ..DeleteOptions::default() }
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ async fn target(context: &Context, autoscaler: &HorizontalPodAutoscaler) -> Resu
 }
 
 async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Reconciled {
-    let Some(autoscaler) = context.autoscalers.get(&key.namespace, &key.name).filter(|one| !one.metadata.is_deleted()) else {
+    let Some(autoscaler) = context.autoscalers.get(&key.namespace, &key.name) else {
         memory.lock().remove(&key);
         return Ok(None);
     };
@@ -395,5 +395,17 @@ mod tests {
         ];
         let wanted = ("autoscaling/v2/horizontalpodautoscalers", "n/a");
         testing::work_until_changed(&[start], [autoscaler], documents, wanted, is_told).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_autoscaler_that_a_finalizer_holds_goes_on_scaling() {
+        let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
+        let metadata = json!({"name": "a", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": metadata,
+            "spec": {"scaleTargetRef": target, "minReplicas": 3, "maxReplicas": 5}});
+        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "namespace": "n"},
+            "spec": {"replicas": 1}});
+        let has_grown = |one: &Value| one["spec"]["replicas"] == 3;
+        testing::work_until_changed(&[start], [autoscaler, deployment], [], ("apps/v1/deployments", "n/web"), has_grown).await;
     }
 }

@@ -138,6 +138,9 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     if set.metadata.is_deleted() {
         return Ok(None);
     }
+    if let Some(wait) = context.unseen.wait_of(&set.metadata) {
+        return Ok(Some(wait));
+    }
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, REVISION_HASH).await?;
     let Some(history) = history else { return Ok(None) };

@@ -37,6 +37,7 @@ use crate::{
     pod_control::reference,
     run::{self, Queue, Reconciled, gone},
     shared::Followed,
+    written::only_version,
 };
 
 /// How often the kinds that others add are looked for.
@@ -300,11 +301,9 @@ impl Collector {
             _ if node.meta.has_finalizer(ORPHAN) => PropagationPolicy::Orphan,
             _ => PropagationPolicy::Background,
         };
-        let mut options = DeleteOptions { propagation_policy: Some(how), ..DeleteOptions::with_uid(&node.meta.uid) };
         // Its owners may have changed since.
-        if let Some(conditions) = &mut options.preconditions {
-            conditions.resource_version = Some(node.meta.resource_version.clone());
-        }
+        let judged = only_version(&node.meta.uid, &node.meta.resource_version);
+        let options = DeleteOptions { propagation_policy: Some(how), ..judged };
         gone(self.context.client().delete(*node.key, &node.meta.namespace, &node.meta.name, &options).await)
     }
 

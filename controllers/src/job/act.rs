@@ -51,7 +51,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
         memory.forget(&key);
         return Ok(None);
     };
-    if memory.is_ahead_of(&job.metadata, &context::owned(&context.pods, &job.metadata)) {
+    if memory.is_ahead_of(&job.metadata) || context.unseen.wait_of(&job.metadata).is_some() {
         return Ok(Some(SOON));
     }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
@@ -68,9 +68,6 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     }
     let plan = plan::plan(job, &pods, memory.failures(&job.metadata), Timestamp::now());
     let (made, stayed, managed) = manage(&context, job, owner, &plan).await;
-    if made > 0 {
-        memory.made(&job.metadata, made, &pods, &context::owned(&context.pods, &job.metadata));
-    }
     sync.changed_pods(made, plan.delete.len() + plan.remove.len());
     let mut status = plan.status.clone();
     status.active += stayed - i64::try_from(plan.create.len() - made).unwrap_or(0);

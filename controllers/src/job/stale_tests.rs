@@ -9,7 +9,11 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{COMPLETION_INDEX, TRACKING, start, start_orphans};
-use crate::{context::Context, run::seen, testing};
+use crate::{
+    context::Context,
+    run::seen,
+    testing::{self, frozen},
+};
 
 const ALL_PODS: &str = "/api/v1/namespaces/n/pods";
 const THE_POD: &str = "/api/v1/namespaces/n/pods/p";
@@ -28,11 +32,6 @@ fn pod(phase: &str) -> Value {
     let metadata = json!({"name": "p", "namespace": "n", "labels": {"job": "j"}, "finalizers": [TRACKING],
         "annotations": {COMPLETION_INDEX: "0"}, "ownerReferences": [owner]});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"phase": phase}})
-}
-
-/// A list after which no watch tells of anything.
-fn frozen(items: &[Value]) -> Value {
-    json!({"metadata": {"resourceVersion": "1000000"}, "items": items})
 }
 
 fn refusal() -> Value {

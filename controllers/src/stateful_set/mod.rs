@@ -321,7 +321,7 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
         let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
         // A claim that a deleted set has just orphaned would go with it after all.
         let is_orphan = claim.metadata.controller().is_none();
-        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !revisions::stands(context, owner).await? {
+        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !owner.stands(context).await? {
             return Ok(());
         }
         let version = &claim.metadata.resource_version;

@@ -383,3 +383,16 @@ async fn a_claim_is_not_handed_to_a_set_that_is_deleted_by_now() {
     assert_eq!(asked(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
     assert_ne!(asked(objects, Vec::new(), path).await, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_set_does_not_go_on_before_it_sees_whom_it_has_given_a_claim() {
+    let [pod, mut claim] = pod_with_claim("web-0");
+    claim["metadata"]["resourceVersion"] = json!("1");
+    let lagging = vec![("/api/v1/persistentvolumeclaims", crate::testing::frozen(std::slice::from_ref(&claim)))];
+    let (objects, moment) = ([claim, pod, parallel(1)], std::time::Duration::from_secs(3));
+    let (of_claim, of_pod) = ("/api/v1/namespaces/n/persistentvolumeclaims/data-web-0", "/api/v1/namespaces/n/pods/web-0");
+    for (documents, path, is_asked) in [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)] {
+        let times = crate::testing::asked_within(&[super::start], objects.clone(), documents, moment, path).await;
+        assert_eq!(times > 0, is_asked, "{path}");
+    }
+}

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Method;
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use kontiki_client::{DeleteOptions, Error, Patch, events::EventType, reflector::ObjectKey};
+use kontiki_client::{Error, Patch, events::EventType, reflector::ObjectKey};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ use crate::{
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
-    written::write_status,
+    written::{only_version, write_status},
 };
 
 /// What a StorageClass names to have such volumes.
@@ -227,11 +227,8 @@ async fn reconcile_volume(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Step::Keep => Ok(None),
         Step::Delete if !is_left(&context, &volume) => Ok(None),
         Step::Delete => {
-            let mut options = DeleteOptions::with_uid(&meta.uid);
             // Somebody may just have said that it is to be kept.
-            if let Some(conditions) = &mut options.preconditions {
-                conditions.resource_version = Some(meta.resource_version.clone());
-            }
+            let options = only_version(&meta.uid, &meta.resource_version);
             gone(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
         }
         Step::TakeAway { folder } => {
@@ -295,6 +292,15 @@ mod tests {
         assert!(is_deleted(json!({"namespace": "n", "name": "c", "uid": "old"})).await);
         assert!(!is_deleted(json!({"namespace": "n", "name": "c", "uid": "new"})).await);
         assert!(!is_deleted(json!({"namespace": "n", "name": "c"})).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_volume_is_deleted_only_in_the_version_whose_policy_was_read() {
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
+            "metadata": {"name": "v", "uid": "u", "annotations": {PROVISIONED_BY: NAME}},
+            "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": {"namespace": "n", "name": "c", "uid": "old"}}});
+        let options = testing::first_sent(&[start_volumes], [volume], "DELETE /api/v1/persistentvolumes/v").await;
+        assert_eq!(options["preconditions"], json!({"uid": "u", "resourceVersion": "1"}));
     }
 
     fn made(extra: &Value) -> Result<Value, String> {

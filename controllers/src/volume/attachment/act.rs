@@ -39,7 +39,7 @@ struct Memory {
     told: Mutex<HashMap<String, String>>,
     /// Volumes of which a node's pods have heard that another node has them, by node.
     contested: Mutex<HashMap<String, BTreeSet<String>>>,
-    /// Nodes that get a volume just now, by volume: nobody sees their attachments yet.
+    /// Nodes that get a volume just now, by its driver and handle: nobody sees their attachments yet.
     promised: Mutex<HashMap<String, String>>,
 }
 
@@ -179,8 +179,8 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
 impl Look {
     /// Whether another node has a volume.
     fn is_elsewhere(&self, volume: &Volume) -> bool {
-        let all = self.context.attachments_of(&volume.metadata.name);
-        all.iter().any(|attachment| attachment.spec.node_name != self.node)
+        let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments_of(source));
+        all.any(|attachment| attachment.spec.node_name != self.node)
     }
 
     /// Pods on other nodes that need a volume, by name: all are of one namespace, for a volume has one claim.
@@ -196,7 +196,7 @@ impl Look {
     /// Asks for the volumes of the plan; those that another node has got since it was made are taken.
     async fn attach(&self, plan: &mut Plan) -> Result<(), Error> {
         for volume in std::mem::take(&mut plan.attach) {
-            let promise = Promise::give(&self.memory, &volume.metadata.name, &self.node);
+            let promise = Promise::give(&self.memory, &unique_name(&volume).unwrap_or_default(), &self.node);
             if is_exclusive(&volume) && (promise.is_none() || self.is_elsewhere(&volume)) {
                 plan.taken.push(volume);
             } else {
@@ -417,5 +417,26 @@ mod tests {
         let words = "Multi-Attach error for volume \"v\" Volume is already used by pod(s) first";
         let objects = [pod("first", "a"), pod("second", "b"), node, claim, volume, attachment];
         assert!(testing::are_told(&[start], objects, words).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_for_one_node_does_not_get_to_a_second_under_another_name() {
+        let is_attached = async |handle: &str| {
+            let volume = |name: &str, handle: &str| {
+                let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "x.org", "volumeHandle": handle}});
+                json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+            };
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
+                "spec": {"nodeName": "b", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "b"}});
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
+                "spec": {"volumeName": "second"}, "status": {"phase": "Bound"}});
+            let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "held"},
+                "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "first"}}});
+            let objects = [pod, node, claim, volume("first", "h"), volume("second", handle), attachment];
+            testing::first_sent(&[start], objects, "POST /apis/storage.k8s.io/v1/volumeattachments").await.is_object()
+        };
+        assert!(!is_attached("h").await);
+        assert!(is_attached("other").await);
     }
 }

@@ -7,7 +7,10 @@
 
 mod act;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kontiki_api::attachment::{is_attachment_name, volume_name};
 use serde::Deserialize;
@@ -130,18 +133,19 @@ fn plan(
     is_elsewhere: impl Fn(&Volume) -> bool,
 ) -> Plan {
     let mut plan = Plan::default();
-    let is_there = |volume: &str| here.iter().any(|one| one.spec.source.persistent_volume_name == volume);
-    for volume in wanted.values().filter(|volume| !is_there(&volume.metadata.name)) {
+    // Several PersistentVolumes may name one volume of a driver, which has one attachment to a node.
+    let present: BTreeSet<String> = here.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
+    let needed: BTreeSet<String> = wanted.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
+    for volume in wanted.values().filter(|volume| unique_name(volume).is_some_and(|name| !present.contains(&name))) {
         let into = if is_exclusive(volume) && is_elsewhere(volume) { &mut plan.taken } else { &mut plan.attach };
         into.push(Arc::clone(volume));
     }
     let is_own = |attachment: &&Arc<Attachment>| is_attachment_name(&attachment.metadata.name);
     for attachment in here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_deleted()) {
         let is_used = |name: &String| node.is_some_and(|node| node.status.volumes_in_use.contains(name));
-        let is_wanted = wanted.contains_key(&attachment.spec.source.persistent_volume_name);
         match name(attachment) {
-            Some(name) if is_wanted || is_used(&name) => {
-                if !is_wanted {
+            Some(name) if needed.contains(&name) || is_used(&name) => {
+                if !needed.contains(&name) {
                     plan.in_use.push(Arc::clone(attachment));
                 }
                 if attachment.status.attached {

@@ -71,3 +71,11 @@ fn a_pod_needs_its_volumes_until_it_has_ended() {
         assert_eq!(needs_volumes(&pod(deleted, phase, state.clone())), needs, "{deleted} {phase} {state}");
     }
 }
+
+#[test]
+fn an_attachment_serves_every_volume_of_its_driver_and_handle() {
+    let mut twin = Volume::clone(&volume("disk", "ReadWriteOnce"));
+    twin.metadata.name = "twin".to_owned();
+    let plan = decide(Some(&node(&[])), &[Arc::new(twin)], &[attachment("disk", true)], &[]);
+    assert_eq!(plan, Plan { attached: vec![volume_name("d", "disk")], ..Plan::default() });
+}

@@ -1,0 +1,104 @@
+//! How many pods a budget lets go, and the status that says so. Pure.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Map, Value, json};
+
+use super::{BudgetSpec, PodDisruptionBudget, workloads::Size};
+use crate::{
+    model::{Condition, Pod, conditions, part},
+    run,
+};
+
+/// A pod whose eviction was granted and which is still there after this time was not evicted.
+const EVICTION_DEADLINE: SignedDuration = SignedDuration::from_mins(2);
+
+/// What the budgets' numbers come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wanted {
+    /// Pods that there ought to be.
+    pub expected: i64,
+    /// Pods that have to be healthy.
+    pub healthy: i64,
+}
+
+/// The number of pods that there ought to be and of those that have to be healthy. `scale` is the number of replicas
+/// of a pod's workload, by the workload's UID.
+pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<Wanted, String> {
+    if let Some(healthy) = spec.min_available.as_i64() {
+        return Ok(Wanted { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
+    }
+    if !spec.counts_workloads() {
+        // One that names no number lets nobody go.
+        return Ok(Wanted { expected: 0, healthy: 0 });
+    }
+    let mut scales = BTreeMap::new();
+    for pod in pods {
+        scales.extend(scale(pod)?);
+    }
+    let expected: i64 = scales.values().sum();
+    let healthy = if spec.max_unavailable.is_null() {
+        part(&spec.min_available, expected, true, 0)
+    } else {
+        (expected - part(&spec.max_unavailable, expected, true, 0)).max(0)
+    };
+    Ok(Wanted { expected, healthy })
+}
+
+/// Pods whose eviction was granted and which have not begun to go; those that never will; when to look again.
+pub fn granted(
+    status: &Value,
+    pods: &[Arc<Pod>],
+    now: Timestamp,
+) -> (BTreeMap<String, Timestamp>, Vec<Arc<Pod>>, Option<Duration>) {
+    let (mut kept, mut late, mut again) = (BTreeMap::new(), Vec::new(), None);
+    let listed = status["disruptedPods"].as_object().into_iter().flatten();
+    for (name, at) in listed.filter_map(|(name, at)| Some((name, at.as_str()?.parse::<Timestamp>().ok()?))) {
+        let Some(pod) = pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted()) else { continue };
+        let left = EVICTION_DEADLINE - now.duration_since(at);
+        match Duration::try_from(left) {
+            Ok(left) if !left.is_zero() => {
+                kept.insert(name.clone(), at);
+                again = run::sooner(again, Some(left));
+            }
+            _ => late.push(Arc::clone(pod)),
+        }
+    }
+    (kept, late, again)
+}
+
+/// The status of a budget over its pods.
+pub fn status(
+    budget: &PodDisruptionBudget,
+    pods: &[Arc<Pod>],
+    wanted: Wanted,
+    granted: &BTreeMap<String, Timestamp>,
+    now: Timestamp,
+) -> Value {
+    let healthy = |pod: &&Arc<Pod>| !pod.metadata.is_deleted() && !granted.contains_key(&pod.metadata.name) && pod.is_ready();
+    let current = i64::try_from(pods.iter().filter(healthy).count()).unwrap_or(i64::MAX);
+    let allowed = if wanted.expected > 0 { (current - wanted.healthy).max(0) } else { 0 };
+    let mut found = conditions(&budget.status);
+    let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
+    Condition::set(&mut found, "DisruptionAllowed", value, reason, "", now);
+    observe(&mut found, budget.metadata.generation);
+    let before = budget.status["disruptedPods"].as_object().into_iter().flatten();
+    let mut disrupted: Map<String, Value> = before.map(|(name, _)| (name.clone(), Value::Null)).collect();
+    disrupted.extend(granted.iter().map(|(name, at)| (name.clone(), json!(at))));
+    json!({
+        "observedGeneration": budget.metadata.generation,
+        "currentHealthy": current,
+        "desiredHealthy": wanted.healthy,
+        "expectedPods": wanted.expected,
+        "disruptionsAllowed": allowed,
+        "disruptedPods": disrupted,
+        "conditions": found,
+    })
+}
+
+/// Says of which generation the condition speaks.
+pub fn observe(conditions: &mut [Condition], generation: i64) {
+    let own = conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionAllowed");
+    own.for_each(|condition| condition.observed_generation = Some(generation));
+}

@@ -1,0 +1,85 @@
+//! How many replicas the workloads of a budget's pods are to have.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use crate::{
+    context::Context,
+    discovery,
+    model::{Meta, OwnerReference, Pod},
+    scale,
+};
+
+/// UID and replicas of a pod's workload; `None` for a pod that nobody manages.
+pub type Size = Result<Option<(String, i64)>, String>;
+
+/// Whether the workloads of an owner's kind are followed.
+fn is_followed(owner: &OwnerReference) -> bool {
+    matches!(
+        (owner.api_version.as_str(), owner.kind.as_str()),
+        ("apps/v1", "ReplicaSet" | "StatefulSet") | ("v1", "ReplicationController")
+    )
+}
+
+/// The sizes of workloads of other kinds, by their UIDs; each is asked for once.
+pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Size> {
+    let owners = pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
+    let others: BTreeMap<_, _> =
+        owners.filter(|(_, owner)| !is_followed(owner)).map(|(namespace, owner)| (&owner.uid, (namespace, owner))).collect();
+    let mut sizes = BTreeMap::new();
+    for (uid, (namespace, owner)) in others {
+        let found = async {
+            let resource = discovery::of_kind(context.client(), &owner.api_version, &owner.kind).await?;
+            scale::read(context.client(), resource, namespace, &owner.name).await
+        };
+        let size = match found.await {
+            Ok(scale) => Ok((scale.metadata.uid == *uid).then(|| (uid.clone(), scale.spec.replicas))),
+            Err(error) if error.is_not_found() => {
+                Err(format!("{}.{} does not implement the scale subresource", owner.kind, owner.api_version))
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        // Without one of them the whole is not known.
+        let is_known = size.is_ok();
+        sizes.insert(uid.clone(), size);
+        if !is_known {
+            break;
+        }
+    }
+    sizes
+}
+
+/// The size of a pod's workload; `others` are those that had to be asked for.
+pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Size {
+    let Some(owner) = pod.metadata.controller() else { return Ok(None) };
+    let found = if is_followed(owner) {
+        followed_size(context, &pod.metadata.namespace, owner)
+    } else {
+        // After one that failed none was asked for.
+        others.get(&owner.uid).or_else(|| others.values().find(|size| size.is_err())).cloned().unwrap_or(Ok(None))?
+    };
+    // Its pods would count as healthy and not as expected, and so let others go.
+    found.map(Some).ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))
+}
+
+/// UID and replicas of a workload that is followed; `None` where it is gone, whether or not another has its name.
+fn followed_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
+    let own = |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
+    match owner.kind.as_str() {
+        "ReplicaSet" => {
+            let set = context.replica_sets.get(namespace, &owner.name)?;
+            let size = own(&set.metadata, set.spec.replicas)?;
+            let above = set.metadata.controller().filter(|owner| owner.kind == "Deployment");
+            let above = above
+                .and_then(|owner| context.deployments.get(namespace, &owner.name).filter(|one| one.metadata.uid == owner.uid));
+            Some(above.map_or(size, |one| (one.metadata.uid.clone(), one.spec.replicas)))
+        }
+        "ReplicationController" => {
+            let one = context.replication_controllers.get(namespace, &owner.name)?;
+            own(&one.0.metadata, one.0.spec.replicas)
+        }
+        _ => {
+            let set = context.stateful_sets.get(namespace, &owner.name)?;
+            own(&set.metadata, set.spec.replicas)
+        }
+    }
+}

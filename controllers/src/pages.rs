@@ -1,0 +1,27 @@
+//! Reading a collection that no reflector follows, without holding all of it.
+
+use kontiki_api::resources::ResourceKey;
+use kontiki_client::{Client, Error, ListParams};
+use serde::de::DeserializeOwned;
+
+/// Objects that are read at a time.
+const PAGE: u32 = 500;
+
+/// Looks at each object, page by page. An empty `namespace` or `field_selector` means all.
+pub async fn each<T: DeserializeOwned>(
+    client: &Client,
+    key: ResourceKey,
+    namespace: &str,
+    field_selector: &str,
+    mut look: impl FnMut(T),
+) -> Result<(), Error> {
+    let mut params = ListParams { limit: PAGE, field_selector: field_selector.to_owned(), ..ListParams::default() };
+    loop {
+        let page = client.list::<T>(key, namespace, &params).await?;
+        page.items.into_iter().for_each(&mut look);
+        params.continue_token = page.metadata.continue_token;
+        if params.continue_token.is_empty() {
+            return Ok(());
+        }
+    }
+}

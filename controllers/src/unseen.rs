@@ -1,0 +1,127 @@
+//! Pods that were made and that the picture does not show yet: a look at their owner would make them again.
+//!
+//! Invariant: a pod is counted before it is asked for, because the picture may hear of it before the answer comes.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{context::Context, model::Meta};
+
+/// What the pictures have not shown after this time they never will.
+pub const PATIENCE: Duration = Duration::from_secs(300);
+
+/// Namespace and UID of an owner.
+type OwnerKey = (String, String);
+
+fn key_of(owner: &Meta) -> OwnerKey {
+    (owner.namespace.clone(), owner.uid.clone())
+}
+
+/// For how many pods each owner waits, and until when.
+#[derive(Default)]
+pub struct Unseen(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
+
+/// A pod that is being asked for; it is not waited for unless it is confirmed.
+pub struct Announced<'a> {
+    unseen: &'a Unseen,
+    owner: Option<OwnerKey>,
+}
+
+impl Announced<'_> {
+    /// The pod was made.
+    pub fn confirm(mut self) {
+        self.owner.take();
+    }
+}
+
+impl Drop for Announced<'_> {
+    fn drop(&mut self) {
+        if let Some(owner) = &self.owner {
+            self.unseen.strike(owner);
+        }
+    }
+}
+
+impl Unseen {
+    /// Counts a pod that is about to be asked for.
+    pub fn announce(&self, owner: &Meta) -> Announced<'_> {
+        let (mut all, now) = (self.0.lock(), Instant::now());
+        all.retain(|_, (_, until)| now < *until);
+        let count = all.get(&key_of(owner)).map_or(0, |(count, _)| *count);
+        all.insert(key_of(owner), (count + 1, now + PATIENCE));
+        Announced { unseen: self, owner: Some(key_of(owner)) }
+    }
+
+    /// How long an owner has yet to wait at most; `None` where it need not. To be asked before its pods are read.
+    pub fn wait_of(&self, owner: &Meta) -> Option<Duration> {
+        let (_, until) = *self.0.lock().get(&key_of(owner))?;
+        until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+    }
+
+    fn strike(&self, owner: &OwnerKey) {
+        let mut all = self.0.lock();
+        let Some((count, _)) = all.get_mut(owner) else { return };
+        *count -= 1;
+        if *count == 0 {
+            all.remove(owner);
+        }
+    }
+}
+
+/// Strikes each pod off that the picture comes to show.
+pub fn listen(context: &Arc<Context>) {
+    let all = Arc::clone(context);
+    context.pods.on_change(move |change| {
+        let Some(pod) = &change.new else { return };
+        let is_new = change.old.as_ref().is_none_or(|old| old.metadata.uid != pod.metadata.uid);
+        if is_new && let Some(owner) = pod.metadata.controller() {
+            all.unseen.strike(&(pod.metadata.namespace.clone(), owner.uid.clone()));
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{daemon_set, replica_set, run, testing};
+
+    const SETS: &[run::Start] = &[replica_set::start, daemon_set::start];
+
+    fn set(kind: &str) -> Value {
+        let labels = json!({"app": "web"});
+        let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+        json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web", "namespace": "n"}, "spec": spec})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_set_makes_its_pod_once_while_the_watch_stalls() {
+        let mut replicas = set("ReplicaSet");
+        replicas["spec"]["replicas"] = json!(1);
+        for owner in [replicas, set("DaemonSet")] {
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+            let (stalled, time) = ([("/api/v1/pods", testing::frozen(&[]))], Duration::from_secs(30));
+            let made = testing::asked_within(SETS, [owner.clone(), node], stalled, time, "/api/v1/namespaces/n/pods").await;
+            assert_eq!(made, 1, "{owner}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_waits_for_what_was_made_and_not_for_ever() {
+        let (unseen, owner) = (Unseen::default(), Meta::default());
+        drop(unseen.announce(&owner));
+        assert_eq!(unseen.wait_of(&owner), None, "it was refused");
+        let announced = unseen.announce(&owner);
+        unseen.strike(&key_of(&owner));
+        announced.confirm();
+        assert_eq!(unseen.wait_of(&owner), None, "the watch was faster than the answer");
+        unseen.announce(&owner).confirm();
+        assert_eq!(unseen.wait_of(&owner), Some(PATIENCE));
+        tokio::time::advance(PATIENCE).await;
+        assert_eq!(unseen.wait_of(&owner), None);
+    }
+}
