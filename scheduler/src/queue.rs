@@ -229,6 +229,13 @@ impl Queue {
         self.put(uid, Place::BackingOff, now);
     }
 
+    /// A pod that waits for news which will not come.
+    pub fn retry(&mut self, uid: &str, now: Instant) {
+        if self.unschedulable.contains(uid) {
+            self.failed(uid, now);
+        }
+    }
+
     /// Wakes the pods that an event may help.
     pub fn event(&mut self, event: &Event, now: Instant) {
         let helped = |entry: &Entry| hints::helps(event, &entry.pod, entry.plugins.iter());

@@ -1,6 +1,6 @@
 //! Which nodes a pod fits: looked at in turn until enough of them do.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use super::shapes::Shape;
 use crate::{
@@ -134,13 +134,7 @@ fn beside_nominated(
     local: &Local,
     global: Option<&Global<'_>>,
 ) -> Option<Refusal> {
-    let before = |other: &&Arc<Pod>| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority;
-    let mut others = cluster.nominated(info.name()).iter().filter(before).peekable();
-    let crowded = others.peek().is_some().then(|| {
-        let mut crowded = info.clone();
-        others.for_each(|other| crowded.add(Arc::clone(other)));
-        crowded
-    });
+    let crowded = default_preemption::crowded(pod, info, cluster);
     // Whoever comes may also be what the pod needs to be near to.
     let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));
     beside.or_else(|| global::refusal(subject, info, local, global))

@@ -354,6 +354,48 @@ fn room_that_was_made_is_kept_for_whom_it_was_made() {
 }
 
 #[test]
+fn nobody_goes_for_a_pod_that_needs_one_who_has_not_come_yet() {
+    let mut all = plain(&["a"]);
+    all.place(pod("low", json!({"cpu": "2"}), json!({})), "a");
+    let awaited = pod("awaited", json!({}), json!({"priority": 10, "labels": {"app": "db"}}));
+    all.nominate(&awaited, Some("a"));
+    let mut extra = near("podAffinity", json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": HOSTNAME}));
+    extra["priority"] = json!(10);
+    let wants = pod("p", json!({"cpu": "1"}), extra);
+    assert_eq!(refused(&all, &wants).preemption, None);
+    all.nominate(&awaited, None);
+    all.place(awaited, "a");
+    assert_eq!(refused(&all, &wants).preemption.unwrap().victims[0].metadata.name, "low");
+}
+
+#[test]
+fn labels_that_no_node_has_cost_others_nothing_however_many_a_pod_names() {
+    let term = |number: u32| json!({"labelSelector": {}, "namespaceSelector": {}, "topologyKey": format!("k{number}")});
+    let terms: Vec<Value> = (0..1000).map(term).collect();
+    let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}});
+    let mut all = cluster([node("a", json!({}), json!({"labels": {"k7": "x"}}))]);
+    all.place(pod("wordy", json!({}), away), "a");
+    let subject = Subject::new(pod("p", json!({}), json!({})), &all);
+    assert_eq!(Local::of(&subject, all.node("a").unwrap(), &all).kept_out, [("k7".to_owned(), 1)]);
+}
+
+#[test]
+fn a_pod_may_name_thousands_of_ports_volumes_and_labels() {
+    let many = |one: &dyn Fn(u32) -> Value| (1..=30_000).map(one).collect::<Vec<Value>>();
+    let ports = |from: u32| json!({"containers": [{"name": "c", "ports": many(&|number| json!({"hostPort": from + number}))}]});
+    let mut all = plain(&["a"]);
+    all.place(pod("other", json!({}), ports(0)), "a");
+    assert_eq!(outcome(&all, &pod("p", json!({}), ports(30_000))), "a");
+    assert!(outcome(&all, &pod("p", json!({}), ports(29_999))).contains("didn't have free ports"));
+    let volumes = many(&|number| json!({"name": format!("v{number}"), "ephemeral": {}}));
+    assert!(outcome(&all, &pod("p", json!({}), json!({"volumes": volumes}))).contains("waiting for ephemeral volume controller"));
+    let absent = many(&|number| json!({"key": format!("k{number}"), "operator": "DoesNotExist"}));
+    let set = json!({"metadata": {"name": "set", "namespace": "n"}, "spec": {"selector": {"matchExpressions": absent}}});
+    all.set_workload("ReplicaSet", "n", "set", Some(Arc::new(serde_json::from_value(set).unwrap())));
+    assert_eq!(outcome(&all, &pod("p", json!({}), json!({"owner": "set"}))), "a");
+}
+
+#[test]
 fn nodes_are_sampled_as_kubernetes_does() {
     for (nodes, looked) in [(5, 5), (99, 99), (100, 100), (1000, 420), (5000, 500), (10_000, 500)] {
         assert_eq!(wanted(nodes), looked, "{nodes}");

@@ -10,7 +10,7 @@ use kontiki_api::quantity::Quantity;
 use parking_lot::Mutex;
 
 use crate::model::{
-    Labels,
+    Labels, Meta,
     devices::{Allocated, Device, DeviceClass, DeviceId, Place, ResourceClaim, ResourceSlice},
 };
 
@@ -95,6 +95,13 @@ fn is_complete(slices: &[&Arc<ResourceSlice>]) -> bool {
     i64::try_from(slices.len()).unwrap_or(i64::MAX) >= all
 }
 
+/// Devices that a claim gets before the API says so.
+struct Promised {
+    devices: Vec<Allocated>,
+    /// Version of the claim that they were written with, once that is known.
+    written: Option<u64>,
+}
+
 /// What there is of devices, claims and classes.
 #[derive(Default)]
 pub struct Stock {
@@ -107,7 +114,7 @@ pub struct Stock {
     /// Claims that were made for pods' extended resources, by the pods' UIDs.
     extended: HashMap<String, (String, String)>,
     /// What claims get whose pods are being bound, by the claims' UIDs; by the pod's where the claim is still to be made.
-    promised: HashMap<String, Vec<Allocated>>,
+    promised: HashMap<String, Promised>,
     /// What was found out of the slices.
     catalogue: Mutex<Catalogue>,
 }
@@ -133,8 +140,9 @@ impl Stock {
     pub fn set_claim(&mut self, key: (String, String), claim: Option<Arc<ResourceClaim>>) {
         match claim {
             Some(claim) => {
-                if claim.status.allocation.is_some() {
-                    // Now the API says it.
+                let written = self.promised.get(&claim.metadata.uid).and_then(|promised| promised.written);
+                if claim.status.allocation.is_some() || written.is_some_and(|at| at <= claim.metadata.resource_version) {
+                    // Now the API says it, or that they were given back before anybody looked.
                     self.promised.remove(&claim.metadata.uid);
                     claim.extended_for().map(|pod| self.promised.remove(pod));
                 }
@@ -159,7 +167,25 @@ impl Stock {
 
     /// Takes devices as a claim's, until the API says so or the promise is taken back.
     pub fn promise(&mut self, claim: &str, devices: Vec<Allocated>) {
-        self.promised.insert(claim.to_owned(), devices);
+        self.promised.insert(claim.to_owned(), Promised { devices, written: None });
+    }
+
+    /// Takes note that a claim was written with what it was promised: that holds until the API tells of this version or a
+    /// later one. Says whether it has already, and the devices were given back meanwhile.
+    pub fn confirm(&mut self, written: &Meta) -> bool {
+        let known = self.claim(&written.namespace, &written.name);
+        if known.is_none_or(|known| known.metadata.resource_version >= written.resource_version) {
+            return self.promised.remove(&written.uid).is_some();
+        }
+        if let Some(promised) = self.promised.get_mut(&written.uid) {
+            promised.written = Some(written.resource_version);
+        }
+        false
+    }
+
+    /// Whether a claim has devices or is about to get some, by namespace and name.
+    pub fn holds(&self, key: &(String, String)) -> bool {
+        self.claims.get(key).is_some_and(|claim| claim.status.allocation.is_some() || self.is_promised(&claim.metadata.uid))
     }
 
     /// Takes a promise back.
@@ -244,7 +270,8 @@ impl Stock {
     fn allocated(&self) -> impl Iterator<Item = &Allocated> {
         let allocations = self.claims.values().filter_map(|claim| claim.status.allocation.as_ref());
         let known = allocations.flat_map(|allocation| &allocation.devices.results);
-        known.chain(self.promised.values().flatten()).filter(|device| device.admin_access != Some(true))
+        let promised = self.promised.values().flat_map(|promised| &promised.devices);
+        known.chain(promised).filter(|device| device.admin_access != Some(true))
     }
 
     /// What is left of the pools' counters when these devices are taken.

@@ -44,6 +44,8 @@ pub struct Attempt {
     pub turns: Arc<Semaphore>,
     /// Who writes a claim next.
     pub claims: Arc<claims::Turns>,
+    /// Claims that have got their devices so far.
+    pub given: claims::Given,
     /// Says whether it is to go there no more.
     pub recall: Arc<Recall>,
 }
@@ -136,7 +138,7 @@ impl Attempt {
             self.unless_recalled(bind::volumes(client, node, &self.volumes)).await?;
         }
         let turn = self.turn().await;
-        let prepare = claims::allocate(client, pod, &self.devices, &self.claims).await?;
+        let prepare = claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
         drop(turn);
         if !prepare.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::bind::{BindError, LOOKS};
 use crate::{
     devices::result::{Made, Plan, are_ready},
-    model::{EXTENDED_RESOURCE_CLAIM, Pod, devices::ResourceClaim},
+    model::{EXTENDED_RESOURCE_CLAIM, Meta, Pod, devices::ResourceClaim},
 };
 
 /// Keeps a claim that has devices.
@@ -35,8 +35,17 @@ impl Turns {
     }
 }
 
+/// Claims as they were written when they got their devices.
+pub type Given = parking_lot::Mutex<Vec<Meta>>;
+
 /// Gives claims their devices, for a pod. Returns the claims whose devices have to be made ready.
-pub async fn allocate(client: &Client, pod: &Pod, plan: &Plan, turns: &Turns) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
+pub async fn allocate(
+    client: &Client,
+    pod: &Pod,
+    plan: &Plan,
+    turns: &Turns,
+    given: &Given,
+) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
     let user = json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
     for (claim, _, allocation) in &plan.allocate {
         let _turn = turns.of(claim).await;
@@ -47,7 +56,8 @@ pub async fn allocate(client: &Client, pod: &Pod, plan: &Plan, turns: &Turns) ->
         if !kept["status"]["allocation"].is_null() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
-        give(client, &kept, allocation, &user).await?;
+        let written = give(client, &kept, allocation, &user).await?;
+        given.lock().push(written.metadata);
     }
     for claim in &plan.share {
         let _turn = turns.of(claim).await;

@@ -22,7 +22,10 @@ use kontiki_client::{
     Client,
     events::{EventType, series::SeriesRecorder},
 };
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::{
+    sync::{Notify, Semaphore, mpsc},
+    task::{JoinError, JoinSet},
+};
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -38,7 +41,7 @@ use crate::{
     devices::{self, result::Plan as Devices},
     hints::Event,
     metrics::{self, ExtensionPoint, Outcome, StepStatus},
-    model::{Pod, storage::Claim},
+    model::{Meta, Pod, storage::Claim},
     plugins::{default_preemption::Preemption, dynamic_resources, volume_binding::Plan},
     queue::{Next, Queue},
 };
@@ -64,6 +67,8 @@ struct Ended {
     selected: Vec<Arc<Claim>>,
     /// UIDs of claims that were promised devices, or of the pod for which one is made.
     claims: Vec<String>,
+    /// Those of these claims that got their devices, as they were written.
+    given: Vec<Meta>,
 }
 
 struct Driver {
@@ -75,6 +80,8 @@ struct Driver {
     scheduler: Scheduler,
     binds: Arc<Semaphore>,
     reports: Arc<Semaphore>,
+    /// Refusals that are being told. One ends with the UID of its pod if room could not be made for that.
+    telling: JoinSet<Option<String>>,
     claims: Arc<claims::Turns>,
     ended: mpsc::Sender<Ended>,
     /// Pods that wait for volumes or devices, by UID: they can be called back.
@@ -99,6 +106,9 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             while let Ok(ended) = endings.try_recv() {
                 driver.end(&ended, now);
             }
+            while let Some(told) = driver.telling.try_join_next() {
+                driver.told(told, now);
+            }
             driver.queue.tire(now);
             driver.cluster.reorder();
             if driver.batch(&cancel).await {
@@ -115,6 +125,7 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             tokio::select! {
                 () = changed.notified() => {}
                 Some(ended) = endings.recv() => driver.end(&ended, Instant::now()),
+                Some(told) = driver.telling.join_next() => driver.told(told, Instant::now()),
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
         }
@@ -154,6 +165,7 @@ impl Driver {
             scheduler: Scheduler::default(),
             binds: Arc::new(Semaphore::new(BINDS_MAX)),
             reports: Arc::new(Semaphore::new(REPORTS_MAX)),
+            telling: JoinSet::new(),
             claims: Arc::default(),
             ended,
             recalls: HashMap::new(),
@@ -251,6 +263,7 @@ impl Driver {
             devices,
             turns,
             claims: Arc::clone(&self.claims),
+            given: claims::Given::default(),
             recall: Arc::clone(&recall),
         };
         if attempt.waits() {
@@ -265,7 +278,7 @@ impl Driver {
                 result = attempt.run() => result,
                 () = cancel.cancelled() => return,
             };
-            let Attempt { recorder, pod, node, .. } = attempt;
+            let Attempt { recorder, pod, node, given, .. } = attempt;
             let failed = result.is_err();
             if !failed {
                 let meta = &pod.metadata;
@@ -275,7 +288,7 @@ impl Driver {
             }
             drop(permit);
             // Without a receiver nobody schedules any more.
-            let _ = ended.send(Ended { pod, failed, promises, selected, claims }).await;
+            let _ = ended.send(Ended { pod, failed, promises, selected, claims, given: given.into_inner() }).await;
         });
     }
 
@@ -283,6 +296,12 @@ impl Driver {
     /// waited for.
     fn end(&mut self, ended: &Ended, now: Instant) {
         self.recalls.remove(&ended.pod.metadata.uid);
+        for claim in &ended.given {
+            if self.cluster.devices.confirm(claim) {
+                self.cluster.touch();
+                self.queue.event(&Event::Devices, now);
+            }
+        }
         if !ended.failed {
             return;
         }
@@ -292,7 +311,8 @@ impl Driver {
             events.push(Event::Storage);
         }
         events.extend(ended.selected.iter().filter(|claim| self.cluster.deselect(claim, &ended.pod)).map(|_| Event::Storage));
-        for claim in &ended.claims {
+        // A claim keeps what it got, whatever has become of the pod.
+        for claim in ended.claims.iter().filter(|uid| ended.given.iter().all(|given| given.uid != **uid)) {
             self.cluster.devices.take_back(claim);
             self.cluster.touch();
             events.push(Event::Devices);
@@ -376,7 +396,7 @@ impl Driver {
         let (client, recorder) = (self.client.clone(), self.recorder.clone());
         let Refused { message, preemption, release, .. } = refused;
         let preemption = preemption.map(|preemption| self.call_back(&pod, preemption));
-        tokio::spawn(async move {
+        self.telling.spawn(async move {
             if let Some(patch) = patch {
                 report::write(&client, &pod, patch).await;
             }
@@ -390,11 +410,20 @@ impl Driver {
             {
                 tracing::debug!(pod = pod.metadata.name, claim, %error, "a claim keeps its devices for now");
             }
-            if let Some(preemption) = preemption {
-                report::make_room(&client, &recorder, &pod, &preemption).await;
-            }
+            let all_go = match preemption {
+                Some(preemption) => report::make_room(&client, &recorder, &pod, &preemption).await,
+                None => true,
+            };
             drop(permit);
+            (!all_go).then(|| pod.metadata.uid.clone())
         });
+    }
+
+    /// Takes note that a refusal was told. A pod for which somebody could not be made to go would wait for that in vain.
+    fn told(&mut self, told: Result<Option<String>, JoinError>, now: Instant) {
+        if let Ok(Some(uid)) = told {
+            self.queue.retry(&uid, now);
+        }
     }
 }
 

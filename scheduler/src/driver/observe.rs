@@ -176,10 +176,10 @@ impl Observed {
         let (mut changed, mut more) = (HashSet::new(), false);
         for (key, claim) in self.device_claims.take() {
             let key = (key.namespace, key.name);
-            let has = |claim: &Arc<ResourceClaim>| claim.status.allocation.is_some();
-            more |= cluster.devices.claims.get(&key).is_some_and(has) && !claim.as_ref().is_some_and(has);
-            changed.insert(key.clone());
-            cluster.devices.set_claim(key, claim);
+            let held = cluster.devices.holds(&key);
+            cluster.devices.set_claim(key.clone(), claim);
+            more |= held && !cluster.devices.holds(&key);
+            changed.insert(key);
         }
         for (key, class) in self.device_classes.take() {
             more = true;

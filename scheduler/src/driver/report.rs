@@ -120,8 +120,8 @@ async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<(), Er
     client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch)).await.map(drop)
 }
 
-/// Makes room: tells each victim why, and deletes it with the grace that it has.
-pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) {
+/// Makes room: tells each victim why, and deletes it with the grace that it has. Says whether all of them go.
+pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
     let scheduler = preemptor.scheduler();
     let evict = async |victim: &Arc<Pod>| {
         let meta = &victim.metadata;
@@ -134,6 +134,7 @@ pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &A
         patch_status(client, victim, patch).await?;
         client.delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await
     };
+    let mut all_go = true;
     for victim in preemption.victims.iter().filter(|victim| victim.metadata.deletion_timestamp.is_none()) {
         match evict(victim).await {
             Ok(()) => {
@@ -141,9 +142,13 @@ pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &A
                 recorder.tell(preempted(victim, preemptor, &note));
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {}
-            Err(error) => tracing::warn!(pod = victim.metadata.name, %error, "cannot evict a pod for one of higher priority"),
+            Err(error) => {
+                tracing::warn!(pod = victim.metadata.name, %error, "cannot evict a pod for one of higher priority");
+                all_go = false;
+            }
         }
     }
+    all_go
 }
 
 #[cfg(test)]

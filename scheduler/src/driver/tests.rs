@@ -187,6 +187,7 @@ async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
         devices: Devices::default(),
         turns: Arc::new(Semaphore::new(1)),
         claims: Arc::default(),
+        given: claims::Given::default(),
         recall: Arc::default(),
     };
     assert!(attempt.run().await.is_err());
@@ -244,8 +245,63 @@ async fn room_that_a_failed_binding_gives_back_wakes_who_waits_for_it() {
     driver.queue.refused("second", BTreeSet::from([node_resources_fit::NAME]), now);
     let later = now + Duration::from_secs(60);
     assert!(driver.queue.pop(later).is_none());
-    driver.end(&Ended { pod: first, failed: true, promises: Vec::new(), selected: Vec::new(), claims: Vec::new() }, later);
+    driver.end(&failure_of(first), later);
     assert_eq!(driver.queue.pop(later).unwrap().pod.metadata.name, "second");
+}
+
+fn failure_of(pod: Arc<Pod>) -> Ended {
+    Ended { pod, failed: true, promises: Vec::new(), selected: Vec::new(), claims: Vec::new(), given: Vec::new() }
+}
+
+/// Says of the claim `c` that it has no devices at a version.
+fn tell_of_claim(driver: &mut Driver, version: &str) {
+    let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c", "resourceVersion": version}});
+    driver.cluster.devices.set_claim(("n".into(), "c".into()), Some(Arc::new(serde_json::from_value(claim).unwrap())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn devices_that_were_written_are_taken_just_until_the_api_says_something_newer() {
+    let written = json!({"name": "c", "namespace": "n", "uid": "c", "resourceVersion": "10"});
+    for (failed, seen, is_taken) in [(true, "9", true), (false, "9", true), (true, "11", false), (false, "11", false)] {
+        let (_, client) = echo(Value::Null);
+        let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &CancellationToken::new());
+        driver.cluster.devices.promise("c", Vec::new());
+        tell_of_claim(&mut driver, seen);
+        let (claims, given) = (vec!["c".to_owned()], vec![serde_json::from_value(written.clone()).unwrap()]);
+        driver.end(&Ended { failed, claims, given, ..failure_of(pod("p", json!({}), json!({}))) }, Instant::now());
+        assert_eq!(driver.cluster.devices.is_promised("c"), is_taken, "{failed} {seen}");
+        tell_of_claim(&mut driver, "12");
+        assert!(!driver.cluster.devices.is_promised("c"), "they were given back before anybody looked");
+    }
+}
+
+/// An API that allows nothing.
+struct Forbidding;
+
+#[async_trait]
+impl Transport for Forbidding {
+    async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        let mut response = http::Response::new(Full::new(Bytes::from("null")).map_err(Into::into).boxed_unsync());
+        *response.status_mut() = http::StatusCode::FORBIDDEN;
+        Ok(response)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_for_which_nobody_could_be_made_to_go_is_tried_again() {
+    for (client, is_tried) in [(Client::new(Arc::new(Forbidding), "test"), true), (echo(json!({})).1, false)] {
+        let cancel = CancellationToken::new();
+        let (mut driver, _endings) = Driver::new(Options::new(client, "test".to_owned()), &cancel);
+        driver.cluster = cluster([node("a", json!({"cpu": "1"}), json!({}))]);
+        driver.cluster.place(pod("low", json!({"cpu": "1"}), json!({})), "a");
+        driver.queue.set(&pod("urgent", json!({"cpu": "1"}), json!({"priority": 10})), Instant::now());
+        while driver.batch(&cancel).await {}
+        let told = driver.telling.join_next().await.unwrap();
+        let now = Instant::now();
+        driver.told(told, now);
+        assert_eq!(driver.queue.pop(now + Duration::from_secs(60)).is_some(), is_tried);
+        cancel.cancel();
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -300,9 +356,9 @@ async fn pods_that_share_a_claim_write_it_one_after_another() {
     let client = Client::new(Arc::<Slow>::clone(&api), "test");
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c"}});
     let plan = Devices { share: vec![serde_json::from_value(claim).unwrap()], ..Devices::default() };
-    let turns = claims::Turns::default();
+    let (turns, given) = (claims::Turns::default(), claims::Given::default());
     let pods: Vec<_> = (0..20).map(|number| pod(&format!("p{number}"), json!({}), json!({}))).collect();
-    let works = pods.iter().map(|pod| claims::allocate(&client, pod, &plan, &turns));
+    let works = pods.iter().map(|pod| claims::allocate(&client, pod, &plan, &turns, &given));
     assert!(futures::future::join_all(works).await.iter().all(Result::is_ok));
     assert_eq!(api.most.load(Relaxed), 1);
 }

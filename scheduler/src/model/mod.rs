@@ -35,6 +35,9 @@ pub struct Meta {
     pub namespace: String,
     /// UID.
     pub uid: String,
+    /// Rises with every change.
+    #[serde(deserialize_with = "number")]
+    pub resource_version: u64,
     /// Counts the changes of what is wanted of it.
     pub generation: i64,
     /// Labels.
@@ -58,6 +61,11 @@ fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Resul
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     all.retain(|key, _| key.starts_with("pv.kubernetes.io/") || key.starts_with("volume.") || key == EXTENDED_RESOURCE_CLAIM);
     Ok(all)
+}
+
+/// A number that is written as text; 0 for any other text.
+fn number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    Ok(Option::<String>::deserialize(deserializer)?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
 /// An owner.

@@ -1,7 +1,7 @@
 //! A pod as the scheduler sees it.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeSet, HashSet},
     hash::{BuildHasher, RandomState},
     sync::LazyLock,
 };
@@ -68,12 +68,8 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Whether both cannot be had at once.
-    pub fn meets(&self, other: &Self) -> bool {
-        const ALL: &str = "0.0.0.0";
-        let everywhere = self.address == ALL || other.address == ALL;
-        self.number == other.number && self.protocol == other.protocol && (everywhere || self.address == other.address)
-    }
+    /// Stands for all addresses of a node.
+    pub const ALL: &str = "0.0.0.0";
 }
 
 /// A disk that a pod names itself.
@@ -127,7 +123,7 @@ pub struct PodSpec {
     /// Names of its claims.
     pub claims: Vec<String>,
     /// Those among them that are made for it.
-    pub own_claims: Vec<String>,
+    pub own_claims: BTreeSet<String>,
     /// Disks.
     pub disks: Vec<Disk>,
     /// What its node must be able to do that not every node can.
@@ -289,7 +285,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
 
 fn host_port(port: &Value) -> Option<HostPort> {
     let number = port["hostPort"].as_u64().filter(|number| *number > 0)?;
-    let address = port["hostIP"].as_str().filter(|address| !address.is_empty()).unwrap_or("0.0.0.0").to_owned();
+    let address = port["hostIP"].as_str().filter(|address| !address.is_empty()).unwrap_or(HostPort::ALL).to_owned();
     Some(HostPort { protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(), address, number })
 }
 

@@ -123,6 +123,17 @@ impl Candidate<'_> {
     }
 }
 
+/// A node once every pod has come that room was made for there and that is as important; `None` where there is no such pod.
+pub fn crowded(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo> {
+    let before = |other: &&Arc<Pod>| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority;
+    let mut others = cluster.nominated(info.name()).iter().filter(before).peekable();
+    others.peek().is_some().then(|| {
+        let mut crowded = info.clone();
+        others.for_each(|other| crowded.add(Arc::clone(other)));
+        crowded
+    })
+}
+
 /// Why a node will not do once its pods are those of `changed`.
 pub fn refusal(
     subject: &Subject,
@@ -160,12 +171,11 @@ fn victims(
     }
     let mut changed = NodeInfo::new(Arc::clone(&info.node));
     others.into_iter().for_each(|other| changed.add(other));
-    let nominated = cluster.nominated(info.name()).iter();
-    let nominated = nominated.filter(|other| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority);
-    nominated.for_each(|other| changed.add(Arc::clone(other)));
     let together = subject.looks_around() || !global.kept_out.is_empty();
     let global = together.then_some(global);
-    let fits = |changed: &NodeInfo| refusal(subject, info, changed, cluster, local, global);
+    let ask = |changed: &NodeInfo| refusal(subject, info, changed, cluster, local, global);
+    // Who is awaited may never come: nobody goes for a pod that could not be there without him.
+    let fits = |changed: &NodeInfo| crowded(pod, changed, cluster).and_then(|crowded| ask(&crowded)).or_else(|| ask(changed));
     if let Some(refusal) = fits(&changed) {
         return Err(refusal.reasons);
     }

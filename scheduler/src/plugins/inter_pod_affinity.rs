@@ -28,6 +28,12 @@ pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
         return;
     }
     let meets = |term: &PodTerm, other: &Pod| term.matches(other, |namespace| cluster.namespace(namespace));
+    // The node is in no domain of a label that it lacks, and one pod may name thousands of such.
+    let add = |sums: &mut Vec<(String, i64)>, key: &str, amount: i64| {
+        if info.node.metadata.labels.contains_key(key) {
+            add_up(sums, key, amount);
+        }
+    };
     for other in &info.pods {
         if selective {
             if !near.required.is_empty() && near.required.iter().all(|term| meets(term, other)) {
@@ -61,7 +67,7 @@ pub fn look(pod: &Pod, info: &NodeInfo, cluster: &Cluster, local: &mut Local) {
     }
 }
 
-fn add(sums: &mut Vec<(String, i64)>, key: &str, amount: i64) {
+fn add_up(sums: &mut Vec<(String, i64)>, key: &str, amount: i64) {
     match sums.iter_mut().find(|(known, _)| known == key) {
         Some((_, sum)) => *sum += amount,
         None => sums.push((key.to_owned(), amount)),

@@ -1,9 +1,11 @@
 //! `NodePorts`: ports of the node that are taken.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::Refusal;
 use crate::{
     cluster::{Cluster, NodeInfo},
-    model::Pod,
+    model::{Pod, pod::HostPort},
 };
 
 /// Name.
@@ -15,6 +17,15 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal>
         return None;
     }
     let mut taken = info.pods.iter().flat_map(|other| &other.spec.host_ports);
-    let meets = taken.any(|port| pod.spec.host_ports.iter().any(|own| own.meets(port)));
+    // A pod may name thousands.
+    let mut own: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
+    for port in &pod.spec.host_ports {
+        own.entry((port.number, port.protocol.as_str())).or_default().insert(port.address.as_str());
+    }
+    let meets = taken.any(|port| {
+        own.get(&(port.number, port.protocol.as_str())).is_some_and(|addresses| {
+            port.address == HostPort::ALL || addresses.contains(HostPort::ALL) || addresses.contains(port.address.as_str())
+        })
+    });
     meets.then(|| Refusal::resolvable(NAME, "node(s) didn't have free ports for the requested pod ports"))
 }

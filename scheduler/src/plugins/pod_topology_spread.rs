@@ -35,23 +35,20 @@ pub fn wishes(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
 /// What pods of its kind have in common: the selectors of its Services and of its owner.
 fn kindred(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     let (namespace, labels) = (&pod.metadata.namespace, &pod.metadata.labels);
-    let mut requirements: Vec<Requirement> = Vec::new();
-    let mut add = |selector: &LabelSelector| {
-        for requirement in selector.requirements() {
-            if !requirements.contains(requirement) {
-                requirements.push(requirement.clone());
-            }
-        }
-    };
-    for service in cluster.workloads("Service", namespace) {
-        service.selector.iter().filter(|selector| selector.matches(labels)).for_each(&mut add);
-    }
+    let services = cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
+    let mut selectors: Vec<&LabelSelector> = services.filter(|selector| selector.matches(labels)).collect();
     if let Some(owner) = pod.metadata.controller() {
         let kind = ["ReplicaSet", "StatefulSet", "ReplicationController"].into_iter().find(|kind| *kind == owner.kind);
         let own = kind.and_then(|kind| cluster.workloads(kind, namespace).find(|workload| workload.metadata.name == owner.name));
-        own.and_then(|workload| workload.selector.as_ref()).into_iter().for_each(add);
+        selectors.extend(own.and_then(|workload| workload.selector.as_ref()));
     }
-    LabelSelector::new(requirements)
+    // Many may ask for the same label, and one for thousands.
+    let mut known = BTreeSet::new();
+    let requirements = selectors.into_iter().flat_map(LabelSelector::requirements).filter(|requirement| match *requirement {
+        Requirement::In(key, values) => known.insert((key, values)),
+        _ => true,
+    });
+    LabelSelector::new(requirements.cloned().collect())
 }
 
 /// Matching pods of a node per constraint; `None` where the node does not count.

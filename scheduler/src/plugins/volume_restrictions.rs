@@ -16,7 +16,7 @@ fn conflicts(own: &Disk, other: &Disk) -> bool {
 
 /// Why no node at all will do, if so.
 pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Refusal> {
-    let mut named = pod.spec.claims.iter().filter(|name| !pod.spec.own_claims.contains(name));
+    let mut named = pod.spec.claims.iter().filter(|name| !pod.spec.own_claims.contains(*name));
     let missing = named.find(|name| cluster.claim(&pod.metadata.namespace, name).is_none())?;
     Some(Refusal::unresolvable(NAME, format!("persistentvolumeclaim {missing:?} not found")))
 }
