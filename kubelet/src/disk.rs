@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    os::unix::fs::MetadataExt,
+    os::{fd::AsRawFd, unix::fs::MetadataExt},
     path::Path,
 };
 
@@ -51,13 +51,13 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
 /// The beginning of a file below a folder that is a container's: links lead nowhere else, and what is no plain file is none.
 pub fn read_inside(folder: &Path, path: &str) -> Option<Vec<u8>> {
     let folder = openat2(CWD, folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty()).ok()?;
-    // Nobody may ever write to a pipe.
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    // Looked at before it is opened: a pipe would wait for ever, and some devices act on being opened.
     let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let file = File::from(openat2(folder, path, flags, Mode::empty(), inside).ok()?);
-    if !file.metadata().ok()?.is_file() {
+    let held = File::from(openat2(folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?);
+    if !held.metadata().ok()?.is_file() {
         return None;
     }
+    let file = File::open(format!("/proc/self/fd/{}", held.as_raw_fd())).ok()?;
     let mut bytes = Vec::new();
     file.take(FOREIGN_BYTES_MAX).read_to_end(&mut bytes).ok()?;
     Some(bytes)

@@ -83,9 +83,11 @@ fn set_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
     fs::write(&path, value).with_context(|| format!("cannot set sysctl {name}"))
 }
 
-/// File of a kernel parameter; its name may use dots or slashes, never leave /proc/sys.
+/// File of a kernel parameter; its name never leaves /proc/sys. Where a dot comes first, a slash stands for a dot (sysctl.d(5)).
 fn sysctl_path(name: &str) -> Option<PathBuf> {
-    let relative = if name.contains('/') { name.to_owned() } else { name.replace('.', "/") };
+    let has_slashes = name.matches(['.', '/']).next() == Some("/");
+    let swapped = || name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/");
+    let relative = if has_slashes { name.to_owned() } else { swapped() };
     let sound = relative.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
     sound.then(|| Path::new("/proc/sys").join(relative))
 }
@@ -140,6 +142,8 @@ mod tests {
         let cases = [
             ("net.ipv4.ip_forward", Some("/proc/sys/net/ipv4/ip_forward")),
             ("net/ipv4/conf/eth0.1/forwarding", Some("/proc/sys/net/ipv4/conf/eth0.1/forwarding")),
+            ("net.ipv4.conf.eth0/1.forwarding", Some("/proc/sys/net/ipv4/conf/eth0.1/forwarding")),
+            ("net.//.kernel", None),
             ("../../etc/passwd", None),
             ("/kernel", None),
             ("", None),

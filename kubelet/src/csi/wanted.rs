@@ -188,7 +188,7 @@ impl Wanted {
 
     /// Whether the kubelet gives the files to the pod's group.
     pub fn is_given_to_group(&self, spec: &DriverSpec) -> bool {
-        let is_once = self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+        let is_once = self.is_ephemeral || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match spec.fs_group_policy.as_str() {
             _ if self.read_only || self.is_block => false,
             "None" => false,
@@ -311,5 +311,14 @@ mod tests {
         assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
         let told = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
         assert_eq!((told["csi.storage.k8s.io/pod.uid"].as_str(), told["csi.storage.k8s.io/ephemeral"].as_str()), ("u", "true"));
+    }
+
+    #[test]
+    fn a_volume_that_a_pod_describes_is_given_to_its_group() {
+        let is_given = |fs_type: &str| {
+            let volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}})).unwrap();
+            Wanted::inline(&pod(), &volume).unwrap().is_given_to_group(&DriverSpec::default())
+        };
+        assert!(is_given("ext4") && !is_given(""));
     }
 }

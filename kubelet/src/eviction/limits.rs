@@ -5,7 +5,7 @@ use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity
 use kontiki_api::quantity::Quantity;
 
 use super::rank::PodUse;
-use crate::pods::model;
+use crate::pods::{model, resize::sized};
 
 const RESOURCE: &str = "ephemeral-storage";
 
@@ -33,9 +33,14 @@ fn containers(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
     })
 }
 
+/// What a pod may write in all, by the limits of all of its containers.
+fn total(pod: &Pod) -> Option<Quantity> {
+    kontiki_api::kinds::pod::resources::pod_limits(&sized(pod)).get(RESOURCE).copied()
+}
+
 /// Whether a pod must be measured at all.
 pub fn has_limits(pod: &Pod) -> bool {
-    folders(pod).next().is_some() || containers(pod).next().is_some()
+    folders(pod).next().is_some() || total(pod).is_some_and(|limit| limit.whole() > 0)
 }
 
 /// Why a pod must go: the signal, as metrics name it, and Kubernetes' words; none where it keeps to its limits.
@@ -44,9 +49,7 @@ pub fn exceeded(one: &PodUse) -> Option<(&'static str, String)> {
     if let Some((volume, _, limit)) = folders(&one.pod).find(|(volume, limit, _)| used(volume) > *limit) {
         return Some(("emptydirfs.limit", format!("Usage of EmptyDir volume {volume:?} exceeds the limit {limit:?}. ")));
     }
-    let spec = serde_json::to_value(&one.pod.spec).unwrap_or_default();
-    let all = kontiki_api::kinds::pod::resources::pod_limits(&spec);
-    if let Some(limit) = all.get(RESOURCE).filter(|limit| i128::from(one.disk.0) > i128::from(limit.whole())) {
+    if let Some(limit) = total(&one.pod).filter(|limit| i128::from(one.disk.0) > i128::from(limit.whole())) {
         let limit = limit.to_binary();
         let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
         return Some(("ephemeralpodfs.limit", message));
@@ -95,5 +98,15 @@ mod tests {
         let words = "Pod ephemeral local storage usage exceeds the total limit of containers 4Mi. ";
         check(2 << 20, 0, 3 << 20, Some(("ephemeralpodfs.limit", words)));
         assert!(!has_limits(&Pod::default()));
+    }
+
+    #[test]
+    fn a_limit_that_only_a_sidecar_has_counts() {
+        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"ephemeral-storage": "1Mi"}}});
+        let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a"}]});
+        let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        assert!(has_limits(&pod));
+        let one = PodUse { pod: Arc::new(pod), disk: (2 << 20, 0), ..PodUse::default() };
+        assert_eq!(exceeded(&one).map(|(signal, _)| signal), Some("ephemeralpodfs.limit"));
     }
 }

@@ -3,6 +3,7 @@
 //! Most builders write down each folder on the way to a file. Some don't, and mean the folder that is there: on Debian `bin/tool` is
 //! a file in `usr/bin`, and `tmp/file` leaves `/tmp` open to everybody. Each layer is unpacked by itself, and overlayfs would show
 //! the folder that was made for the file. Such a layer gets a second place, with the same files where they belong.
+//! Invariant: whoever makes an image says where its links lead, and the kubelet is root. None is followed on the node.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +14,10 @@ use std::{
 
 use sha2::{Digest, Sha256};
 
-use super::{ImageStore, layer::Unpacked};
+use super::{
+    ImageStore,
+    layer::{Unpacked, inside},
+};
 
 /// Stands between a layer's digest and the name of what was changed of it.
 const CHANGED: char = '+';
@@ -57,6 +61,7 @@ struct Found {
 /// What there is at a path, in the highest layer that has it; a deletion hides those below.
 fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
     let found = below.iter().rev().find_map(|layer| {
+        inside(layer, path.parent().unwrap_or(path)).ok()?;
         let whole = layer.join(path);
         let metadata = whole.symlink_metadata().ok()?;
         Some((whole, metadata))
@@ -144,15 +149,16 @@ impl Changes {
     /// Makes the changed layer at `target`, which shares the files of the one at `layer`.
     fn make(&self, layer: &Path, target: &Path) -> io::Result<()> {
         share(layer, target)?;
+        // Looked at each time anew: links are among what is moved.
+        let own = |folder: &Path| inside(target, folder).ok().filter(|folder| folder.is_dir());
         for (from, to) in &self.moved {
-            let from = target.join(from);
-            if from.is_dir() {
-                fs::create_dir_all(target.join(to))?;
-                merge(&from, &target.join(to))?;
-            }
+            let Some(from) = own(from) else { continue };
+            let to = inside(target, to)?;
+            fs::create_dir_all(&to)?;
+            merge(&from, &to)?;
         }
         for (folder, (owner, group, mode)) in &self.alike {
-            let folder = target.join(folder);
+            let Some(folder) = own(folder) else { continue };
             chown(&folder, Some(*owner), Some(*group))?;
             fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(*mode))?;
         }
@@ -187,7 +193,7 @@ fn merge(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let there = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() && there.is_dir() {
+        if entry.file_type()?.is_dir() && there.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
             merge(&entry.path(), &there)?;
         } else {
             fs::rename(entry.path(), there)?;
@@ -247,5 +253,41 @@ mod tests {
         assert_eq!(find(&below, Path::new("out/x")).unwrap().path, Path::new("etc/x"));
         assert!(find(&below, Path::new("circle")).is_err());
         assert!(changes(&below, &["new/folder".into()]).unwrap().is_empty());
+    }
+
+    #[test]
+    fn nothing_is_put_on_the_node_by_a_link_of_the_layer() {
+        for link in ["usr", "usr/bin", "usr/bin/deep"] {
+            let folder = tempfile::tempdir().unwrap();
+            let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+            for at in [&base, &node, &layer.join("bin/deep")] {
+                fs::create_dir_all(at).unwrap();
+            }
+            symlink("usr/bin", base.join("bin")).unwrap();
+            fs::write(layer.join("bin/deep/tool"), "").unwrap();
+            fs::create_dir_all(layer.join(link).parent().unwrap()).unwrap();
+            symlink(&node, layer.join(link)).unwrap();
+            assert!(changes(&[base], &["bin".into()]).unwrap().make(&layer, &fitted).is_err(), "{link}");
+            assert_eq!(fs::read_dir(&node).unwrap().count(), 0, "{link}");
+        }
+    }
+
+    #[test]
+    fn nothing_of_the_node_is_taken_changed_or_looked_at_by_a_link() {
+        let folder = tempfile::tempdir().unwrap();
+        let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+        for at in [base.join("out/open"), layer.clone(), node.join("open"), node.join("data")] {
+            fs::create_dir_all(at).unwrap();
+        }
+        fs::set_permissions(base.join("out/open"), fs::Permissions::from_mode(0o777)).unwrap();
+        fs::set_permissions(node.join("open"), fs::Permissions::from_mode(0o700)).unwrap();
+        fs::write(node.join("data/secret"), "").unwrap();
+        symlink("/loot", base.join("out/data")).unwrap();
+        symlink(&node, layer.join("out")).unwrap();
+        let found = changes(&[base], &["out/data".into(), "out/open".into()]).unwrap();
+        found.make(&layer, &fitted).unwrap();
+        assert!(node.join("data/secret").exists() && !fitted.join("loot").exists());
+        assert_eq!(fs::metadata(node.join("open")).unwrap().mode() & 0o7777, 0o700);
+        assert!(look(&[layer], Path::new("out/data")).is_none());
     }
 }

@@ -26,14 +26,26 @@ fn is_host(pattern: &str, host: &str) -> bool {
         && patterns.iter().zip(&own).all(|(pattern, own)| is_like(pattern.as_bytes(), own.as_bytes()))
 }
 
-/// `*` stands for anything, `?` for one character.
+/// `*` stands for anything, `?` for one character. Patterns come from anybody's Secrets: only the last star is tried again.
 fn is_like(pattern: &[u8], text: &[u8]) -> bool {
-    match pattern {
-        [] => text.is_empty(),
-        [b'*', rest @ ..] => (0..=text.len()).any(|skipped| is_like(rest, &text[skipped..])),
-        [b'?', rest @ ..] => !text.is_empty() && is_like(rest, &text[1..]),
-        [byte, rest @ ..] => text.first() == Some(byte) && is_like(rest, &text[1..]),
+    let (mut at, mut read) = (0, 0);
+    // Where pattern and text go on behind that star.
+    let mut star: Option<(usize, usize)> = None;
+    while read < text.len() {
+        match (pattern.get(at).copied(), star) {
+            (Some(b'*'), _) => {
+                at += 1;
+                star = Some((at, read));
+            }
+            (Some(byte), _) if byte == b'?' || byte == text[read] => (at, read) = (at + 1, read + 1),
+            (_, Some((behind, end))) => {
+                (at, read) = (behind, end + 1);
+                star = Some((at, read));
+            }
+            (_, None) => return false,
+        }
     }
+    pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
 #[cfg(test)]
@@ -60,5 +72,14 @@ mod tests {
         ] {
             assert_eq!(fits(place, repository), wanted, "{place} {repository}");
         }
+    }
+
+    #[test]
+    fn a_place_may_have_any_number_of_stars() {
+        let stars = "*".repeat(1 << 19);
+        assert!(fits(&format!("{stars}.io"), "quay.io/a") && !fits(&format!("{stars}x.io"), "quay.io/a"));
+        let (place, host) = ("*a".repeat(30), "a".repeat(60));
+        assert!(!fits(&format!("{place}b.io"), &format!("{host}.io/a")));
+        assert!(fits(&format!("{place}b*.io"), &format!("{host}b.io/a")));
     }
 }

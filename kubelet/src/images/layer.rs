@@ -189,7 +189,7 @@ fn link(target: &Path, file: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// `path` below `target`, provided that nothing on the way leads out of it.
-fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
+pub fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
     let refused = || refused(&format!("{} leads out of it", path.display()));
     let mut whole = target.to_owned();
     for component in path.components() {

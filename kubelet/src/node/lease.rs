@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kontiki_api::resources::{LEASES, NODES};
-use kontiki_client::{Error, Patch, leader::micro_time};
+use kontiki_client::{Client, Error, Patch, leader::micro_time};
 use serde_json::{Value, json};
 
 use crate::Options;
@@ -19,13 +19,8 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Renews for ever.
 pub async fn renew(options: &Options) {
-    let mut node_uid = String::new();
     loop {
-        if node_uid.is_empty() {
-            let node: Result<Value, _> = options.client.get(NODES, "", &options.node_name).await;
-            node_uid = node.ok().and_then(|node| node["metadata"]["uid"].as_str().map(str::to_owned)).unwrap_or_default();
-        }
-        let wait = match renew_once(options, &node_uid).await {
+        let wait = match renew_once(&options.client, &options.node_name).await {
             Ok(()) => PERIOD,
             Err(error) => {
                 tracing::warn!(%error, "cannot renew the node's lease");
@@ -36,25 +31,86 @@ pub async fn renew(options: &Options) {
     }
 }
 
-async fn renew_once(options: &Options, node_uid: &str) -> Result<(), Error> {
+async fn renew_once(client: &Client, name: &str) -> Result<(), Error> {
     let renew_time = micro_time(Timestamp::now());
-    let name = &options.node_name;
     let patch = Patch::Merge(json!({ "spec": { "renewTime": renew_time } }));
-    match options.client.patch::<Value>(LEASES, NAMESPACE, name, None, patch).await {
+    match client.patch::<Value>(LEASES, NAMESPACE, name, None, patch).await {
         Err(error) if error.is_not_found() => {
-            let owners: Vec<Value> = if node_uid.is_empty() {
-                Vec::new()
-            } else {
-                vec![json!({ "apiVersion": "v1", "kind": "Node", "name": name, "uid": node_uid })]
+            // The node may have been made anew, and what belongs to the one before is collected at once.
+            let node = match client.get::<Value>(NODES, "", name).await {
+                // Until it has registered again nobody looks for its heartbeat.
+                Err(error) if error.is_not_found() => return Ok(()),
+                other => other?,
             };
+            let owners = json!([{ "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"] }]);
             let lease = json!({
                 "apiVersion": "coordination.k8s.io/v1",
                 "kind": "Lease",
                 "metadata": { "name": name, "namespace": NAMESPACE, "ownerReferences": owners },
                 "spec": { "holderIdentity": name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": renew_time },
             });
-            options.client.create::<Value>(LEASES, NAMESPACE, &lease).await.map(drop)
+            client.create::<Value>(LEASES, NAMESPACE, &lease).await.map(drop)
         }
         other => other.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use http::{Method, Request, Response, StatusCode};
+    use http_body_util::{BodyExt, Full};
+    use kontiki_client::transport::{ResponseBody, Transport};
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Has a node and no Lease.
+    #[derive(Default)]
+    struct Api {
+        node_uid: Mutex<&'static str>,
+        made: Mutex<Value>,
+    }
+
+    impl Api {
+        fn answer(&self, request: &Request<Bytes>) -> (StatusCode, Value) {
+            if request.method() == Method::PATCH {
+                return (
+                    StatusCode::NOT_FOUND,
+                    json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}),
+                );
+            }
+            if request.method() == Method::POST {
+                *self.made.lock() = serde_json::from_slice(request.body()).unwrap();
+            }
+            let uid = *self.node_uid.lock();
+            (StatusCode::OK, json!({"metadata": {"uid": uid}}))
+        }
+    }
+
+    #[async_trait]
+    impl Transport for Api {
+        async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
+            let (code, answer) = self.answer(&request);
+            let body = Full::new(Bytes::from(answer.to_string()));
+            let mut response = Response::new(body.map_err(Into::into).boxed_unsync());
+            *response.status_mut() = code;
+            Ok(response)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_lease_belongs_to_the_node_that_is_there_now() {
+        let api = Arc::new(Api::default());
+        let client = Client::new(Arc::<Api>::clone(&api), "test");
+        for uid in ["first", "second"] {
+            *api.node_uid.lock() = uid;
+            renew_once(&client, "n").await.unwrap();
+            assert_eq!(api.made.lock()["metadata"]["ownerReferences"][0]["uid"], uid);
+        }
     }
 }

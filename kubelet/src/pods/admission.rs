@@ -2,7 +2,7 @@
 //!
 //! A pod is looked at once, before its first sandbox; one that is refused has failed.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use kontiki_api::taint::{NO_SCHEDULE, Taint};
@@ -39,6 +39,27 @@ const SAFE_SYSCTLS: [&str; 12] = [
 /// How reasons begin that tell what the node has no more of.
 pub const NO_ROOM: &str = "OutOf";
 
+/// Pods that have asked to be taken and were not refused, by UID. Of those that come together each must fit beside who asked
+/// before it: if each counted all others, none would be taken where one is too many.
+#[derive(Default)]
+pub struct Entered(HashSet<String>);
+
+impl Entered {
+    /// Notes one of all pods of the node; says which others have their place and have not ended.
+    pub fn enter(&mut self, pod: &Pod, mut all: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+        self.0.retain(|uid| all.iter().any(|there| model::uid(there) == uid));
+        self.0.insert(model::uid(pod).to_owned());
+        let has_place = |other: &Pod| self.0.contains(model::uid(other)) || model::start_time(other).is_some();
+        all.retain(|other| model::uid(other) != model::uid(pod) && has_place(other) && !model::is_over(other));
+        all
+    }
+
+    /// A pod that was refused is in nobody's way, also before the API has heard of that.
+    pub fn leave(&mut self, pod: &Pod) {
+        self.0.remove(model::uid(pod));
+    }
+}
+
 fn refusal(reason: &str, message: impl Into<String>) -> Option<Ended> {
     Some(Ended { reason: reason.to_owned(), message: message.into(), refused: true, ..Ended::default() })
 }
@@ -65,10 +86,7 @@ pub fn beyond_attachments(volumes: &[&str]) -> Ended {
 
 /// Ports of the node that a pod takes.
 fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    let spec = pod.spec.iter();
-    let containers = spec.flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports.filter(|port| port.host_port.is_some_and(|number| number > 0))
+    model::ports(pod).filter(|port| port.host_port.is_some_and(|number| number > 0))
 }
 
 /// Whether two containers cannot have their ports at the same time.
@@ -144,7 +162,7 @@ pub fn refuse(pod: &Pod, room: &Room, others: &[Arc<Pod>], pods_max: u64) -> Opt
     }
     let Amount { cpu, memory } = resize::requested(pod);
     let list = [("cpu", cpu, room.used.cpu, room.allocatable.cpu), ("memory", memory, room.used.memory, room.allocatable.memory)];
-    let scarce = list.into_iter().find(|(_, wanted, used, all)| *wanted > 0 && used + wanted > *all);
+    let scarce = list.into_iter().find(|(_, wanted, used, all)| *wanted > 0 && used.saturating_add(*wanted) > *all);
     let Some((name, wanted, used, all)) = scarce else { return refuse_for_ports(pod, others) };
     let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
     refusal(&format!("{NO_ROOM}{name}"), message)
@@ -182,6 +200,7 @@ mod tests {
             (with(safe, "400m", "linux", false), 5, None),
             (with("kernel/shm_rmid_forced", "400m", "linux", false), 5, None),
             (with(safe, "401m", "linux", false), 5, Some("OutOfcpu")),
+            (with(safe, "9223372036854775807m", "linux", false), 5, Some("OutOfcpu")),
             (with(safe, "1m", "windows", false), 5, Some("PodOSNotSupported")),
             (with(safe, "1m", "linux", false), 110, Some("OutOfpods")),
         ];
@@ -267,5 +286,36 @@ mod tests {
             let reason = refuse(&with(port.clone()), &room, &others, 110).map(|ended| ended.reason);
             assert_eq!(reason.as_deref(), refused.then_some("NodePorts"), "{port}");
         }
+    }
+
+    #[test]
+    fn of_init_containers_only_sidecars_take_ports() {
+        let pod = |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
+        let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
+        let others = [Arc::new(pod(json!({"containers": [{"name": "a", "ports": ports}]})))];
+        for (policy, is_refused) in [(None, false), (Some("Always"), true)] {
+            let init = json!([{"name": "i", "restartPolicy": policy, "ports": ports}]);
+            let asking = pod(json!({"initContainers": init, "containers": [{"name": "a"}]}));
+            assert_eq!(refuse_for_ports(&asking, &others).is_some(), is_refused, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn of_pods_that_come_together_those_are_taken_that_fit() {
+        let pod = |uid: &str, status: serde_json::Value| {
+            let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": []}, "status": status});
+            Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
+        };
+        let begun = |phase: &str| json!({"phase": phase, "startTime": "2026-01-01T00:00:00Z"});
+        let [a, b, c] = ["a", "b", "c"].map(|uid| pod(uid, json!({"phase": "Pending"})));
+        let mut all = vec![pod("runs", begun("Running")), pod("over", begun("Failed"))];
+        all.extend([&a, &b, &c].map(Arc::clone));
+        let reason = |others: &[Arc<Pod>]| refuse(&a, &Room::default(), others, 2).map(|ended| ended.reason);
+        let mut entered = Entered::default();
+        assert_eq!(reason(&entered.enter(&a, all.clone())), None);
+        assert_eq!(reason(&entered.enter(&b, all.clone())).as_deref(), Some("OutOfpods"));
+        entered.leave(&b);
+        let others = entered.enter(&c, all);
+        assert_eq!(others.iter().map(|other| model::uid(other)).collect::<Vec<_>>(), ["runs", "a"]);
     }
 }

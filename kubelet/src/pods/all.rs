@@ -9,7 +9,7 @@ use kontiki_client::reflector::Reflector;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{model, started::Started};
+use super::{admission::Entered, model, started::Started};
 use crate::{
     static_pods::{MIRROR, StaticPods, annotation, mirror::is_mirror_of},
     volumes::ClaimFolder,
@@ -26,6 +26,8 @@ pub struct Pods {
     changed: Arc<Notify>,
     /// Where the claims of the pods that run are seen, by UID.
     claims: Arc<Mutex<HashMap<String, Vec<ClaimFolder>>>>,
+    /// Who has asked to be taken.
+    entered: Arc<Mutex<Entered>>,
     /// What was started.
     pub started: Arc<Started>,
 }
@@ -39,7 +41,15 @@ struct Shown {
 impl Pods {
     /// Both sources; `changed` is rung when one of them has news.
     pub(super) fn new(api: Reflector<Pod>, statics: StaticPods, changed: Arc<Notify>) -> Self {
-        Self { api, statics, shown: Arc::default(), changed, claims: Arc::default(), started: Arc::default() }
+        Self {
+            api,
+            statics,
+            shown: Arc::default(),
+            changed,
+            claims: Arc::default(),
+            entered: Arc::default(),
+            started: Arc::default(),
+        }
     }
 
     /// Waits until it is known which pods there are.
@@ -78,6 +88,18 @@ impl Pods {
             return self.list().into_iter().find(named);
         }
         self.api.get(namespace, name).filter(|pod| annotation(pod, MIRROR).is_none())
+    }
+
+    /// Notes that a pod asks to be taken; says beside whom it must fit.
+    pub(super) fn enter(&self, pod: &Pod) -> Vec<Arc<Pod>> {
+        // The list is made under the lock: an older one would lack who has entered since.
+        let mut entered = self.entered.lock();
+        entered.enter(pod, self.list())
+    }
+
+    /// Notes that a pod was refused.
+    pub(super) fn leave(&self, pod: &Pod) {
+        self.entered.lock().leave(pod);
     }
 
     /// Notes where a pod's claims are seen.

@@ -28,6 +28,9 @@ pub const IMAGE: &str = "io.kontiki.container.image";
 /// Length of a scheduling period, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
+/// Highest number of a user. Among those above it is one by which the kernel leaves a process who it is: root.
+const USER_MAX: i64 = 2_147_483_647;
+
 /// `Guaranteed`, `Burstable` or `BestEffort`.
 pub fn qos_class(pod: &Pod) -> &'static str {
     let spec = sized(pod);
@@ -87,8 +90,6 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     if model::host_network(pod) {
         return Vec::new();
     }
-    let all = model::containers(pod).iter().chain(model::init_containers(pod).iter().filter(|init| model::is_sidecar(init)));
-    let ports = all.flat_map(|container| container.ports.iter().flatten());
     let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
     let one = |port: &ContainerPort| {
         Some(HostPort {
@@ -98,7 +99,7 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
             pod_port: number(port.container_port)?,
         })
     };
-    ports.filter_map(one).collect()
+    model::ports(pod).filter_map(one).collect()
 }
 
 /// Whose processes the containers of a pod see.
@@ -272,9 +273,13 @@ pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option
         None => {}
     }
     let user = image_user.split(':').next().unwrap_or_default();
-    match user.parse::<u32>() {
+    match user.parse::<i64>() {
         Ok(0) => Some(format!("container has runAsNonRoot and image will run as root {place}")),
-        Ok(_) => None,
+        Ok(1..=USER_MAX) => None,
+        Ok(uid) => {
+            let words = format!("container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-({USER_MAX}))");
+            Some(format!("{words}: must be between 0 and {USER_MAX}, inclusive {place}"))
+        }
         Err(_) if user.is_empty() => Some(format!("container has runAsNonRoot and image will run as root {place}")),
         Err(_) => {
             let words = format!("container has runAsNonRoot and image has non-numeric user ({user})");
@@ -376,6 +381,8 @@ mod tests {
         assert_eq!(refusal(must_not.clone(), "1000:0"), None);
         let wanted = "container has runAsNonRoot and image will run as root (pod: \"p_n(u)\", container: a)";
         assert_eq!(refusal(must_not.clone(), "").as_deref(), Some(wanted));
+        assert_eq!(refusal(must_not.clone(), "2147483647"), None);
+        assert!(refusal(must_not.clone(), "4294967295").unwrap().contains("image has an invalid user id (4294967295)"));
         assert!(refusal(must_not, "nginx").unwrap().contains("non-numeric user (nginx), cannot verify"));
         assert!(refusal(json!({"runAsNonRoot": true, "runAsUser": 0}), "5").unwrap().starts_with("container's runAsUser breaks"));
     }

@@ -96,7 +96,8 @@ pub fn services<'a>(all: impl Iterator<Item = &'a Service>, namespace: &str, lin
         for port in service.spec.ports.iter().filter(|port| !port.name.is_empty()) {
             set(format!("{prefix}_SERVICE_PORT_{}", port.name.to_uppercase().replace('-', "_")), port.port.to_string());
         }
-        let url = |port: &ServicePort| format!("{}://{address}:{}", port.protocol.to_lowercase(), port.port);
+        let host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
+        let url = |port: &ServicePort| format!("{}://{host}:{}", port.protocol.to_lowercase(), port.port);
         set(format!("{prefix}_PORT"), url(first));
         for port in &service.spec.ports {
             let stem = format!("{prefix}_PORT_{}_{}", port.port, port.protocol.to_uppercase());
@@ -326,5 +327,9 @@ mod tests {
         assert_eq!(found["KUBERNETES_PORT_80_TCP"], "tcp://10.96.0.9:80");
         assert!(!found.contains_key("X_SERVICE_HOST"));
         assert_eq!(services(all.iter(), "n", false).len(), 8);
+        let mut six = service("n", "six");
+        six.spec.cluster_ip = "fd00::9".into();
+        let found: BTreeMap<_, _> = services(std::iter::once(&six), "n", true).into_iter().collect();
+        assert_eq!((found["SIX_PORT"].as_str(), found["SIX_PORT_80_TCP_ADDR"].as_str()), ("tcp://[fd00::9]:80", "fd00::9"));
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Container as ContainerSpec, ContainerExtendedResourceRequest, EphemeralContainer, Pod, ResourceRequirements,
+    Container as ContainerSpec, ContainerExtendedResourceRequest, ContainerPort, EphemeralContainer, Pod, ResourceRequirements,
 };
 use kontiki_client::events::ObjectReference;
 
@@ -199,6 +199,12 @@ pub fn is_sidecar(container: &ContainerSpec) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
+/// Ports of the containers that last: those of other init containers are not the pod's.
+pub fn ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
+    let lasting = containers(pod).iter().chain(init_containers(pod).iter().filter(|init| is_sidecar(init)));
+    lasting.flat_map(|container| container.ports.iter().flatten())
+}
+
 /// What a container uses of the claim that was made for its pod's extended resources.
 pub fn extended_requests<'a>(pod: &'a Pod, container: &str) -> impl Iterator<Item = &'a ContainerExtendedResourceRequest> {
     let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
@@ -260,6 +266,11 @@ pub fn is_deleted(pod: &Pod) -> bool {
 pub fn grace_seconds(pod: &Pod) -> i64 {
     let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
     pod.metadata.deletion_grace_period_seconds.or(own).unwrap_or(30)
+}
+
+/// When the node first saw the pod, once the API has been told.
+pub fn start_time(pod: &Pod) -> Option<Timestamp> {
+    pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0)
 }
 
 /// Phase in the API.

@@ -213,20 +213,21 @@ fn is_ephemeral(pod: &Pod, container: &Container) -> bool {
     model::ephemeral_containers(pod).iter().any(|ephemeral| ephemeral.name == container.name)
 }
 
-/// When `activeDeadlineSeconds` are over.
+/// When `activeDeadlineSeconds` are over; never for a pod that has ended before.
 pub fn deadline(pod: &Pod, memory: &Memory) -> Option<Timestamp> {
-    let seconds = pod.spec.as_ref()?.active_deadline_seconds?;
+    let seconds = pod.spec.as_ref()?.active_deadline_seconds.filter(|_| !model::is_over(pod))?;
     memory.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
 }
 
 fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &Memory, now: Timestamp, plan: &mut Plan) {
-    for sandbox in observed.sandboxes.iter() {
-        // What a dead shim left behind must not meet its successor.
-        plan.actions.push(Action::StopSandbox { id: sandbox.id.clone() });
-    }
+    // Nothing is planned meanwhile: a worker that has acted looks again at once.
     if let Some(failure) = memory.failures.get("").filter(|failure| failure.retry_at > now) {
         plan.wake_at(failure.retry_at);
         return;
+    }
+    for sandbox in observed.sandboxes.iter() {
+        // What a dead shim left behind must not meet its successor.
+        plan.actions.push(Action::StopSandbox { id: sandbox.id.clone() });
     }
     plan.actions.push(Action::RunSandbox { attempt: newest.map_or(0, |sandbox| sandbox.attempt + 1) });
     // The last one is kept for its containers' states and logs.

@@ -47,10 +47,11 @@ pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: 
     }
 }
 
-/// Whether anything of a pod may ever be started a second time.
+/// Whether anything of a pod may ever be started a second time. Sidecars do not count: they are only there for the others.
 pub fn may_restart(pod: &Pod) -> bool {
     let own = |spec: &ContainerSpec| spec.restart_policy.as_deref().is_some_and(|policy| policy != "Never");
-    model::restart_policy(pod) != "Never" || all(pod).any(|spec| own(spec) || spec.restart_policy_rules.is_some())
+    let mut working = model::init_containers(pod).iter().filter(|spec| !model::is_sidecar(spec)).chain(model::containers(pod));
+    model::restart_policy(pod) != "Never" || working.any(own) || all(pod).any(|spec| spec.restart_policy_rules.is_some())
 }
 
 fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {

@@ -12,19 +12,19 @@ use super::{
     model::{self, Ended, Failure, Observed},
     resize::{self, Allocation, Amount, Room},
     selection,
-    worker::{Desired, Worker, start_time},
+    worker::{Desired, Worker},
 };
 use crate::{apparmor, eviction::rank::is_critical, metrics, node::own::Node, runtime::ContainerState, volumes};
 
 impl Worker {
     /// Looks once whether the node takes the pod; one that has run here before is taken.
     pub(super) async fn admit(&self, pod: &Pod, desired: &mut watch::Receiver<Desired>) {
+        let others = self.pods.enter(pod);
         let observed = self.observe(model::uid(pod)).await;
-        let known = start_time(pod).is_some() || !observed.sandboxes.is_empty();
+        let known = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
         if known || model::is_deleted(pod) || model::phase(pod) != "Pending" {
             return;
         }
-        let others = self.others(pod);
         let room = self.room(&others);
         let unwell = admission::refuse_for_health(pod, &self.health.now());
         let refused = || admission::refuse(pod, &room, &others, self.options.capacity.pods);
@@ -54,6 +54,7 @@ impl Worker {
 
     /// Ends a pod that the node does not take.
     pub(super) fn reject(&self, pod: &Pod, refused: Ended) {
+        self.pods.leave(pod);
         metrics::rejected(&refused.reason);
         self.event(pod, EventType::Warning, &refused.reason, &refused.message);
         let message = format!("Pod was rejected: {}", refused.message);

@@ -23,7 +23,7 @@ use super::{
     plan::Plan,
     reporter,
     resize::Allocation,
-    worker::{Desired, Worker, start_time},
+    worker::{Desired, Worker},
 };
 use crate::metrics;
 
@@ -113,8 +113,8 @@ impl Worker {
     /// Takes over what the API knows of a pod that perhaps ran before.
     fn remember(&self, pod: &Pod) {
         let mut memory = self.memory.lock();
-        memory.is_new = start_time(pod).is_none();
-        memory.start_time = Some(start_time(pod).unwrap_or_else(Timestamp::now));
+        memory.is_new = model::start_time(pod).is_none();
+        memory.start_time = Some(model::start_time(pod).unwrap_or_else(Timestamp::now));
         memory.restart_wait_max = Some(self.options.configuration.restart_wait_max);
         memory.count_known(pod);
         memory.note_known(pod);

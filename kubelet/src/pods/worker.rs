@@ -233,7 +233,3 @@ impl Worker {
         self.recorder.event(&model::reference(pod, Some(spec)), kind, reason, message);
     }
 }
-
-pub(super) fn start_time(pod: &Pod) -> Option<Timestamp> {
-    pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0)
-}

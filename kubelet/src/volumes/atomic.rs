@@ -29,19 +29,21 @@ pub type Entries = BTreeMap<String, Entry>;
 
 /// Makes a folder hold exactly these files; nothing is done if it does. Files belong to `group`, if given.
 pub fn write(folder: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
+    let entries = entries.iter().map(|(path, entry)| plain(path).map(|path| (path, entry.clone())));
+    let entries = &entries.collect::<io::Result<Entries>>()?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
     // Only what was written here counts, and goes: somebody may have turned the link.
     let old = fs::read_link(folder.join(DATA)).ok().filter(|old| is_own(old));
     if old.is_some() && is_current(folder, entries, group) {
-        return Ok(());
+        // A kubelet may have ended between turning the link and making these.
+        return link_names(folder, entries);
     }
     let name = format!("..{}", uuid::Uuid::new_v4());
     let new = folder.join(&name);
     fs::create_dir(&new)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
     for (path, entry) in entries {
-        check(path)?;
         let file = new.join(path);
         if let Some(parent) = file.parent() {
             fs::create_dir_all(parent)?;
@@ -72,10 +74,12 @@ fn is_own(target: &Path) -> bool {
     is_hidden && parts.next().is_none()
 }
 
-fn check(path: &str) -> io::Result<()> {
-    let sound = !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-    if sound && !path.starts_with("..") {
-        return Ok(());
+/// A path without the steps that lead nowhere, as in `./a`; refused unless it names a file of the volume.
+fn plain(path: &str) -> io::Result<String> {
+    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    let is_below = !path.starts_with('/') && !names.contains(&"..");
+    if is_below && names.first().is_some_and(|first| !first.starts_with("..")) {
+        return Ok(names.join("/"));
     }
     Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{path:?} must be a relative path without '..'")))
 }
@@ -162,8 +166,24 @@ mod tests {
     #[test]
     fn nothing_is_written_outside() {
         let folder = tempfile::tempdir().unwrap();
-        for path in ["../x", "/x", "", "..x"] {
+        for path in ["../x", "/x", "", "..x", ".", "./..data", "a/../../x"] {
             assert!(write(folder.path(), &entries(&[(path, "")]), None).is_err(), "{path}");
         }
+    }
+
+    #[test]
+    fn a_path_may_have_steps_that_lead_nowhere() {
+        let folder = tempfile::tempdir().unwrap();
+        write(folder.path(), &entries(&[("./a", "1"), ("d//./b/", "2")]), None).unwrap();
+        assert_eq!(["a", "d/b"].map(|path| fs::read_to_string(folder.path().join(path)).unwrap()), ["1", "2"]);
+    }
+
+    #[test]
+    fn names_are_made_that_an_earlier_kubelet_did_not_get_to() {
+        let folder = tempfile::tempdir().unwrap();
+        write(folder.path(), &entries(&[("a", "1")]), None).unwrap();
+        fs::remove_file(folder.path().join("a")).unwrap();
+        write(folder.path(), &entries(&[("a", "1")]), None).unwrap();
+        assert_eq!(fs::read_to_string(folder.path().join("a")).unwrap(), "1");
     }
 }

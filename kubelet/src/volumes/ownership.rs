@@ -5,7 +5,7 @@
 use std::{
     fs, io,
     os::{
-        fd::{AsRawFd, BorrowedFd},
+        fd::{AsRawFd, BorrowedFd, OwnedFd},
         unix::fs::{MetadataExt, PermissionsExt},
     },
     path::Path,
@@ -64,8 +64,16 @@ fn one(folder: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io
         Err(Errno::NOENT) => return Ok(()),
         held => held?,
     };
-    let stat = fstat(&held)?;
-    chownat(&held, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
+    // Servers that do not trust root refuse it, and so do snapshots within a volume: the pod may be able to use it all the same.
+    if let Err(error) = change(&held, group) {
+        tracing::debug!(group, %error, "a file of a volume is not given to the pod's group");
+    }
+    Ok(())
+}
+
+fn change(held: &OwnedFd, group: u32) -> io::Result<()> {
+    let stat = fstat(held)?;
+    chownat(held, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     if kind == FileType::Symlink {
         return Ok(());
@@ -100,5 +108,11 @@ mod tests {
         let mode = |path: &str| folder.path().join(path).metadata().unwrap().mode() & 0o7777;
         assert_eq!((mode("a/b"), mode("a") & 0o2070, mode("a/link")), (0o660, 0o2070, 0o600));
         give(folder.path(), group, true).unwrap();
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_given_away_holds_no_pod_up() {
+        // Not even root may change whose it is.
+        give(Path::new("/proc/sys/kernel/ostype"), nix::unistd::getgid().as_raw(), false).unwrap();
     }
 }

@@ -103,6 +103,34 @@ fn a_dead_sandbox_is_replaced() {
 }
 
 #[test]
+fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
+    let observed = Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
+    let failure = Failure {
+        image: String::new(),
+        reason: "FailedCreatePodSandBox".into(),
+        message: String::new(),
+        retry_at: at(7),
+        times: 1,
+        waiting: Default::default(),
+    };
+    let memory = Memory { failures: BTreeMap::from([(String::new(), failure)]), ..Memory::default() };
+    let pod = pod(json!({}));
+    let waiting = decide(&pod, &observed, &memory);
+    assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
+    let actions = plan(&pod, false, &observed, &memory, at(7)).actions;
+    assert_eq!(actions, [Action::StopSandbox { id: "s".into() }, Action::RunSandbox { attempt: 1 }]);
+}
+
+#[test]
+fn a_pod_that_has_ended_misses_no_deadline() {
+    let memory = Memory { start_time: Some(at(1)), ..Memory::default() };
+    for (phase, wanted) in [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)] {
+        let pod = pod(json!({"spec": {"activeDeadlineSeconds": 3}, "status": {"phase": phase}}));
+        assert_eq!(deadline(&pod, &memory), wanted, "{phase}");
+    }
+}
+
+#[test]
 fn restart_policies() {
     for (policy, exit_code, again) in
         [("Always", 0, true), ("Always", 1, true), ("OnFailure", 0, false), ("OnFailure", 1, true), ("Never", 1, false)]
@@ -320,6 +348,24 @@ fn what_had_run_before_a_power_cut_runs_again_where_it_may() {
     let (pod, mut observed) = after_a_power_cut("OnFailure", json!([done("a"), running("b")]));
     observed.sandboxes = with(vec![]).sandboxes;
     assert_eq!(decide(&pod, &observed, &memory).actions, [start("b", 1)]);
+}
+
+#[test]
+fn a_sidecar_gives_no_second_run_to_a_pod_that_is_to_run_once() {
+    let running = |name: &str| {
+        json!({
+            "name": name, "restartCount": 0, "containerID": format!("kontiki://{name}"), "image": "", "imageID": "",
+            "ready": true, "state": {"running": {"startedAt": "1970-01-01T00:00:01Z"}},
+        })
+    };
+    let init = json!([{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]);
+    let status = json!({"phase": "Pending", "initContainerStatuses": [running("s"), running("i")]});
+    for (policy, is_done) in [("Never", true), ("OnFailure", false)] {
+        let pod = pod(json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}));
+        let (observed, memory) = (Observed::default().recall(&pod), Memory::default());
+        assert_eq!(is_over(&pod, &observed, &memory, at(5)), is_done, "{policy}");
+        assert_eq!(decide(&pod, &observed, &memory).actions.is_empty(), is_done, "{policy}");
+    }
 }
 
 #[test]

@@ -118,7 +118,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
     let (name, group_name) = wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
     let name = if name.is_empty() { "0" } else { name };
     let lines = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let entry = lines.into_iter().find(|fields| fields.len() >= 6 && (fields[0] == name || fields[2] == name));
+    let entry = lines.into_iter().find(|fields| fields.len() >= 6 && is_meant(fields, name));
     let mut user = User { home: "/".to_owned(), ..User::default() };
     let mut login = name.to_owned();
     match (&entry, name.parse::<u32>()) {
@@ -133,7 +133,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
     }
     let groups: Vec<Vec<&str>> = group.lines().map(|line| line.split(':').collect()).collect();
     if let Some(wanted) = group_name {
-        let found = groups.iter().find(|fields| fields.len() >= 3 && (fields[0] == wanted || fields[2] == wanted));
+        let found = groups.iter().find(|fields| fields.len() >= 3 && is_meant(fields, wanted));
         user.gid = match (found, wanted.parse()) {
             (Some(fields), _) => fields[2].parse().with_context(|| format!("group {wanted} has no number"))?,
             (None, Ok(gid)) => gid,
@@ -144,6 +144,14 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
         user.groups = groups.iter().filter(member).filter_map(|fields| fields[2].parse().ok()).collect();
     }
     Ok(user)
+}
+
+/// Whether a line of either file is about a user or group. A number is never a name: an image could call its root `1000`.
+fn is_meant(fields: &[&str], wanted: &str) -> bool {
+    match wanted.parse::<u32>() {
+        Ok(number) => fields[2].parse::<u32>() == Ok(number),
+        Err(_) => fields[0] == wanted,
+    }
 }
 
 /// Reads a file of the container as its own programs would find it; nothing where there is none.
@@ -212,5 +220,11 @@ mod tests {
         assert_eq!(read_inside(&root, "etc/passwd"), PASSWD);
         assert_eq!(read_inside(&root, "etc/group"), "");
         assert!(read_inside(&root, "etc/long").len() <= 1 << 20);
+    }
+
+    #[test]
+    fn a_number_is_not_the_name_of_root() {
+        let found = user("1000:2000", "1000:x:0:0::/root:/bin/sh\n", "2000:x:0:\n").unwrap();
+        assert_eq!((found.uid, found.gid), (1000, 2000));
     }
 }
