@@ -126,6 +126,8 @@ proptest! {
 
 /// Nanoseconds that a processor has worked for this thread: what else a machine has to do does not count.
 fn worked() -> u64 {
+    // The count is exact only for a thread that has just been through the scheduler; otherwise it lacks up to some milliseconds.
+    std::thread::yield_now();
     let all = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     all.split(' ').next().unwrap().parse().unwrap()
 }
@@ -241,7 +243,7 @@ fn depth_and_length_cost_little() {
             read(&input);
             worked() - before
         });
-        // The kernel counts in steps of some milliseconds.
+        // Less than a millisecond is mostly chance.
         assert!(many < 100 * few.max(1_000_000), "{what}: {few} ns, then {many} ns");
     }
 }

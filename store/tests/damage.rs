@@ -104,9 +104,9 @@ fn tables(folder: &Path) -> Vec<PathBuf> {
 
 /// Flips a bit in the middle of the largest table.
 fn damage_a_value(folder: &Path) {
-    let largest =
-        tables(folder).into_iter().map(|table| folder.join(table)).max_by_key(|table| fs::metadata(table).unwrap().len());
-    let table = fs::File::options().read(true).write(true).open(largest.unwrap()).unwrap();
+    // A member that runs may merge tables meanwhile, and remove them.
+    let open = |table: PathBuf| fs::File::options().read(true).write(true).open(folder.join(table)).ok();
+    let table = tables(folder).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
     let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
     table.read_exact_at(&mut byte, middle).unwrap();
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
@@ -130,7 +130,8 @@ async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
     }
     let mut refused = 0;
     for number in 0..KEYS {
-        match member.range(get(number)).await {
+        // Who is ready has applied everything. Consensus may end at any moment, and each read would wait for it in vain.
+        match member.range(pb::RangeRequest { serializable: true, ..get(number) }).await {
             Ok(found) => assert_eq!(found.kvs.first().map(|kv| kv.value.to_vec()), Some(value(number)), "a wrong answer"),
             Err(_) => refused += 1,
         }

@@ -295,6 +295,19 @@ fn with_leader<T>(message: T) -> Request<T> {
     request
 }
 
+/// Calls until the member has a leader: on a busy machine an election may come at any moment.
+async fn admitted<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
+    let calling = async {
+        loop {
+            match call().await {
+                Ok(answer) => return answer,
+                Err(status) => assert_eq!(status.message(), "etcdserver: no leader"),
+            }
+        }
+    };
+    within(Box::pin(calling)).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
     let is_no_leader = |status: Status| {
@@ -305,10 +318,14 @@ async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
     let way = alone::channel(&member).await;
     let mut patient = Stream::of(&member, vec![]).await;
     let (mut watches, silence) = (WatchClient::new(way.clone()), futures::stream::pending::<pb::WatchRequest>);
-    let mut events = watches.watch(with_leader(silence())).await.unwrap().into_inner();
-    let (renewals, receiver) = mpsc::channel(1);
+    let mut events = admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();
     let mut leases = LeaseClient::new(way.clone());
-    let mut renewed = leases.lease_keep_alive(with_leader(ReceiverStream::new(receiver))).await.unwrap().into_inner();
+    let renewing = async || {
+        let (renewals, receiver) = mpsc::channel::<pb::LeaseKeepAliveRequest>(1);
+        let answers = leases.lease_keep_alive(with_leader(ReceiverStream::new(receiver))).await;
+        answers.map(|answers| (renewals, answers.into_inner()))
+    };
+    let (renewals, mut renewed) = admitted(renewing).await;
     drop(other);
     // A renewal is under way when the stream is to end.
     let ended = loop {
