@@ -151,6 +151,9 @@ pub enum Error {
     /// A wrong name or password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
+    /// The user is known by its certificate alone.
+    #[error("auth: authentication failed, password was given for no password user")]
+    NoPasswordUser,
     /// A permission is missing from the request.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
@@ -233,6 +236,7 @@ impl Error {
             | Self::Unhealthy
             | Self::Stopped => Code::Unavailable,
             Self::Corrupt => Code::DataLoss,
+            Self::NoPasswordUser => Code::Unknown,
             Self::Internal(_) => Code::Internal,
         }
     }
@@ -258,7 +262,7 @@ impl Error {
     }
 
     /// All errors without a payload: the table by which a message becomes an error again.
-    pub(crate) const NAMED: [Self; 55] = [
+    pub(crate) const NAMED: [Self; 56] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -307,6 +311,7 @@ impl Error {
         Self::RoleNotFound,
         Self::RoleEmpty,
         Self::AuthFailed,
+        Self::NoPasswordUser,
         Self::PermissionNotGiven,
         Self::PermissionDenied,
         Self::RoleNotGranted,

@@ -4,10 +4,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
+use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Options, Service};
+use kontiki_store::{ClusterState, Options, Service};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -156,4 +158,39 @@ async fn a_member_does_not_hear_the_leader_of_another_cluster() {
     let found = tokio::time::timeout(DEADLINE, alone.range(all)).await.unwrap().unwrap();
     let keys: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect();
     assert_eq!(keys, ["own", "own-too"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
+    let folder = tempfile::tempdir().unwrap();
+    let places = [("a", own_address()), ("b", own_address())];
+    let url = |ip: IpAddr| format!("http://{ip}:2380");
+    let options = |number: usize| {
+        let (name, ip) = places[number];
+        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        options.initial_cluster = places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
+        // So that the first one leads throughout.
+        options.election = (DEADLINE, 2 * DEADLINE);
+        options.strict_reconfig_check = false;
+        options
+    };
+    let removing = async {
+        let a = Running(Service::start(options(0)).await.unwrap());
+        a.ready().await.unwrap();
+        let id = a.member_add(vec![url(places[1].1)], true, 1).await.unwrap().id;
+        let b = Running(Service::start(Options { initial_cluster_state: ClusterState::Existing, ..options(1) }).await.unwrap());
+        b.ready().await.unwrap();
+        while a.member_change(Change::Promote(id)).await != Err(Error::MemberNotLearner) {
+            tokio::task::yield_now().await;
+        }
+        // Once the leader has answered this, it knows who is there and begins a removal at once.
+        while a.member_change(Change::Remove(0)).await != Err(Error::MemberNotFound) {
+            tokio::task::yield_now().await;
+        }
+        drop(a.member_change(Change::Remove(id)).now_or_never());
+        while a.members().len() > 1 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, Box::pin(removing)).await.expect("the member is neither there nor gone");
 }

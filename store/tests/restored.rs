@@ -134,6 +134,23 @@ async fn members_are_compared_once_something_is_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_was_away_at_a_compaction_is_compared_once_it_is_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
+    members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
+    let running = start(&members[..2]).await;
+    let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
+    running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    // Meanwhile the two compare what they hold. An election may cost some of these writes.
+    for _ in 0..100 {
+        drop(running[0].put(put("more")).await);
+    }
+    let late = start(&members[2..]).await;
+    let alarm = pb::AlarmMember { member_id: late[0].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
+    assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
     for oddity in ODDITIES {
         let folder = tempfile::tempdir().unwrap();

@@ -2,16 +2,22 @@
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use kontiki_proto::etcdserverpb as pb;
+use kontiki_proto::v3lockpb::LockRequest;
+use kontiki_proto::v3lockpb::lock_client::LockClient;
 use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Options, Service};
+use kontiki_store::{Options, Service, TlsFiles};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -23,6 +29,8 @@ use common::{Running, own_address};
 #[path = "common/alone.rs"]
 mod alone;
 use alone::{channel, within};
+#[path = "common/certificates.rs"]
+mod certificates;
 
 /// How often something is done through one member and looked at through the other: a member is behind for a moment only.
 const TIMES: usize = 20;
@@ -226,4 +234,84 @@ async fn a_password_is_changed_by_its_hash_alone() {
     auth.user_change_password(change(HASH)).await.unwrap();
     auth.authenticate(login("U*U")).await.unwrap();
     assert_eq!(auth.authenticate(login("secret")).await.unwrap_err().message(), Error::AuthFailed.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_that_was_made_without_a_password_is_told_so() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let mut auth = AuthClient::new(way.clone());
+    let options = Some(kontiki_proto::authpb::UserAddOptions { no_password: true });
+    auth.user_add(pb::AuthUserAddRequest { name: "u".into(), options, ..Default::default() }).await.unwrap();
+    begin_users(&way).await;
+    let refused = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap_err();
+    assert_eq!(refused.message(), "auth: authentication failed, password was given for no password user");
+    assert_eq!(refused.code(), tonic::Code::Unknown);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whoever_holds_a_lock_keeps_it_though_asking_again_fails() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_member, way) = members(&folder, 1, "simple").await.remove(0);
+    let (mut auth, mut locks, mut keys) =
+        (AuthClient::new(way.clone()), LockClient::new(way.clone()), KvClient::new(way.clone()));
+    LeaseClient::new(way.clone()).lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
+    let jobs = || LockRequest { name: "jobs".into(), lease: 7 };
+    let key = within(locks.lock(jobs())).await.unwrap().into_inner().key;
+    // From now on it may touch its own key, and not see the queue.
+    let perm = Some(kontiki_proto::authpb::Permission { perm_type: 2, key: key.clone(), ..Default::default() });
+    auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await.unwrap();
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm }).await.unwrap();
+    auth.user_add(pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), ..Default::default() }).await.unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }).await.unwrap();
+    begin_users(&way).await;
+    let own = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap().into_inner();
+    let refused = within(locks.lock(with_token(&own.token, jobs()))).await.unwrap_err();
+    assert_eq!(refused.message(), Error::PermissionDenied.to_string());
+    let root = token(&way).await;
+    let held = keys.range(with_token(&root, pb::RangeRequest { key, ..Default::default() })).await.unwrap();
+    assert_eq!(held.into_inner().count, 1);
+}
+
+/// What a member answers to JSON from somebody who shows this certificate.
+async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> String {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(files.ca.as_ref().unwrap()).unwrap()).unwrap();
+    let (cert, key) = (CertificateDer::from_pem_file(&files.cert).unwrap(), PrivateKeyDer::from_pem_file(&files.key).unwrap());
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_client_auth_cert(vec![cert], key).unwrap()));
+    let stream = tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
+    let mut stream = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
+    let length = body.len();
+    let request = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.flush().await.unwrap();
+    let mut answer = Vec::new();
+    // The connection may end without a word of TLS.
+    drop(within(stream.read_to_end(&mut answer)).await);
+    String::from_utf8(answer).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_gateway_says_that_a_certificate_names_no_user_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = certificates::certificates(folder.path(), &["localhost"]);
+    let secure = |options: &mut Options| {
+        *options = options.clone().with_client_tls(files.clone());
+        options.certificates_name_users = true;
+        options.bcrypt_cost = 4;
+    };
+    let member = alone::member_with(&folder, secure).await;
+    for (path, body) in [
+        ("auth/user/add", r#"{"name":"root","password":"secret"}"#),
+        ("auth/role/add", r#"{"name":"root"}"#),
+        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("auth/enable", "{}"),
+    ] {
+        let answer = Box::pin(post(&member, &files, path, body)).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+    }
+    let answer = Box::pin(post(&member, &files, "kv/range", r#"{"key":"aw=="}"#)).await;
+    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("CommonName of client sending a request"), "{answer}");
 }

@@ -168,7 +168,10 @@ impl Auth {
         if !self.enabled {
             return Err(Error::AuthNotEnabled);
         }
-        let user = self.users.get(name).filter(|user| !user.no_password && !user.password.is_empty());
-        user.map(|user| user.password.as_str()).ok_or(Error::AuthFailed)
+        match self.users.get(name) {
+            Some(user) if user.no_password => Err(Error::NoPasswordUser),
+            Some(user) if !user.password.is_empty() => Ok(user.password.as_str()),
+            _ => Err(Error::AuthFailed),
+        }
     }
 }

@@ -65,10 +65,11 @@ impl Auth {
         let Some(user) = user.filter(|user| !user.roles.contains(ROOT)) else {
             return Ok(());
         };
-        let allows = |permission: &&authpb::Permission| match permission.perm_type() {
-            Type::Read => access == Access::Read,
-            Type::Write => access == Access::Write,
-            Type::Readwrite => true,
+        let allows = |permission: &&authpb::Permission| match Type::try_from(permission.perm_type) {
+            Ok(Type::Read) => access == Access::Read,
+            Ok(Type::Write) => access == Access::Write,
+            Ok(Type::Readwrite) => true,
+            Err(_) => false,
         };
         let held = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().filter(allows);
         let granted = held.map(|permission| Interval::new(&permission.key, &permission.range_end)).collect();
@@ -186,5 +187,13 @@ mod tests {
         check(put("a", false), false);
         check(operation(Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() })), true);
         check(operation(Request::RequestRange(pb::RangeRequest { key: "b".into(), ..Default::default() })), false);
+    }
+
+    #[test]
+    fn a_permission_of_an_unknown_kind_permits_nothing() {
+        let mut auth = auth(&[]);
+        auth.roles.insert("r".into(), vec![authpb::Permission { perm_type: 3, key: "a".into(), range_end: "".into() }]);
+        assert_eq!(auth.read(&caller("u"), &"a".into(), &"".into()), Err(Error::PermissionDenied));
+        assert_eq!(auth.write(&caller("u"), &"a".into()), Err(Error::PermissionDenied));
     }
 }

@@ -10,6 +10,10 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::distr::Alphabetic;
+use ring::rand::SystemRandom;
+use ring::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair};
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 use super::Caller;
@@ -180,8 +184,8 @@ impl Jwt {
         let ttl = values.get("ttl").map_or(Ok(Duration::from_secs(300)), |ttl| {
             crate::duration::parse(ttl).ok_or_else(|| TokenError::Option(format!("ttl {ttl:?} is no duration")))
         })?;
-        let private = values.get("priv-key").copied();
-        let public = values.get("pub-key").copied();
+        let private = values.get("priv-key").copied().filter(|path| !path.is_empty());
+        let public = values.get("pub-key").copied().filter(|path| !path.is_empty());
         if is_symmetric(algorithm) {
             // Whoever knows the secret is any user: neither a public key nor nothing is one.
             let path = private.ok_or_else(|| missing("priv-key"))?;
@@ -193,7 +197,14 @@ impl Jwt {
             return Ok(Self { algorithm, sign: Some(sign), verify, ttl });
         }
         let sign = private.map(|path| signing_key(algorithm, path)).transpose()?;
-        let verify = verifying_key(algorithm, public.ok_or_else(|| missing("pub-key"))?)?;
+        let verify = match (public, private) {
+            (Some(path), _) => verifying_key(algorithm, path)?,
+            (None, Some(path)) => public_half(algorithm, path)?,
+            (None, None) => return Err(missing("priv-key or pub-key")),
+        };
+        if let Some((sign, path)) = sign.as_ref().zip(private) {
+            try_out(algorithm, sign, &verify).map_err(|reason| TokenError::Key { path: path.to_owned(), reason })?;
+        }
         Ok(Self { algorithm, sign, verify, ttl })
     }
 
@@ -239,6 +250,36 @@ fn verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenE
     key.map_err(|error| TokenError::Key { path: path.to_owned(), reason: error.to_string() })
 }
 
+/// What verifies the signatures of a private key.
+fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
+    let unusable = |reason: String| TokenError::Key { path: path.to_owned(), reason };
+    let private = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unusable(error.to_string()))?;
+    let secret = private.secret_der();
+    let on_curve = |curve: &'static signature::EcdsaSigningAlgorithm| {
+        let pair = EcdsaKeyPair::from_pkcs8(curve, secret, &SystemRandom::new());
+        pair.map(|pair| DecodingKey::from_ec_der(pair.public_key().as_ref()))
+    };
+    let key = match algorithm {
+        Algorithm::ES256 => on_curve(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+        Algorithm::ES384 => on_curve(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
+        Algorithm::EdDSA => {
+            Ed25519KeyPair::from_pkcs8_maybe_unchecked(secret).map(|pair| DecodingKey::from_ed_der(pair.public_key().as_ref()))
+        }
+        _ => {
+            let pair = RsaKeyPair::from_pkcs8(secret).or_else(|_| RsaKeyPair::from_der(secret));
+            pair.map(|pair| DecodingKey::from_rsa_der(pair.public_key().as_ref()))
+        }
+    };
+    key.map_err(|error| unusable(error.to_string()))
+}
+
+/// With keys that are no pair a member would refuse every token that it makes.
+fn try_out(algorithm: Algorithm, sign: &EncodingKey, verify: &DecodingKey) -> Result<(), String> {
+    let signed = jsonwebtoken::crypto::sign(b"", sign, algorithm).map_err(|error| error.to_string())?;
+    let is_pair = jsonwebtoken::crypto::verify(&signed, b"", verify, algorithm).map_err(|error| error.to_string())?;
+    if is_pair { Ok(()) } else { Err("public and private keys don't match".to_owned()) }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -278,6 +319,33 @@ mod tests {
         assert!(tokens.is_ahead(&token, 0, 4) && !tokens.is_ahead(&token, 0, 5) && !tokens.is_ahead(&old, 0, 4));
         for bad in ["jwt", "jwt,sign-method=XX", "jwt,sign-method=RS256", "other", "jwt,x"] {
             assert!(Tokens::new(bad, TTL).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_private_key_is_enough_and_a_public_one_must_be_its_own() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = |name: &str, pem: String| {
+            let path = folder.path().join(name);
+            std::fs::write(&path, pem).unwrap();
+            path.display().to_string()
+        };
+        let kinds = [
+            ("ES256", &rcgen::PKCS_ECDSA_P256_SHA256),
+            ("ES384", &rcgen::PKCS_ECDSA_P384_SHA384),
+            ("EdDSA", &rcgen::PKCS_ED25519),
+        ];
+        for (method, kind) in kinds {
+            let [own, other] = [kind, kind].map(|kind| rcgen::KeyPair::generate_for(kind).unwrap());
+            let alone = format!("jwt,sign-method={method},priv-key={}", file("private", own.serialize_pem()));
+            let with = |name: &str, key: &rcgen::KeyPair| format!("{alone},pub-key={}", file(name, key.public_key_pem()));
+            for option in [&alone, &with("own", &own)] {
+                let tokens = Tokens::new(option, TTL).unwrap();
+                let token = tokens.make("u", 4, 0, 40_000_000_000).unwrap();
+                assert!(tokens.read(&token, Instant::now()).is_ok(), "{option}");
+            }
+            let refused = Tokens::new(&with("other", &other), TTL).err().unwrap();
+            assert!(refused.to_string().ends_with("public and private keys don't match"), "{refused}");
         }
     }
 

@@ -103,6 +103,12 @@ pub enum BackupError {
         /// The last entry that there is.
         last: u64,
     },
+    /// etcd's log is there without its database.
+    #[error(
+        "etcd's log is in {0:?} and its database (member/snap/db) is gone: start etcd once more and stop it in order, restore a \
+         snapshot, or remove that log to begin without its data"
+    )]
+    NoDatabase(PathBuf),
     /// Members of the old cluster hold different things.
     #[error("etcd has raised the alarm CORRUPT: its members differ; restore a snapshot of the one that is right")]
     Corrupt,

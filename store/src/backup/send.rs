@@ -21,26 +21,38 @@ use crate::state::store::State;
 const PARTS_WAITING_MAX: usize = 8;
 
 type Sender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
+type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 
 /// Sends a snapshot to a client, and notes how many seconds that takes. `reading` says until then that somebody reads.
-pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> mpsc::Receiver<Result<pb::SnapshotResponse, Status>> {
-    let (sender, receiver) = mpsc::channel(PARTS_WAITING_MAX);
-    tokio::task::spawn_blocking(move || {
+pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
+    stream(move |sender| {
         let (begin, _reading) = (Instant::now(), reading);
-        let is_wanted = || !sender.is_closed();
-        let sent = write::write(&state, &is_wanted).and_then(|(file, bytes)| Ok(send_parts(file, bytes, &sender)?));
-        match sent {
-            Ok(()) => taken.observe(begin.elapsed().as_secs_f64()),
-            Err(BackupError::Unwanted) => {}
-            Err(error) => {
-                let why =
-                    std::error::Error::source(&error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
-                tracing::error!(error = why, "cannot make a snapshot");
-                drop(sender.blocking_send(Err(Error::Internal(why).into())));
-            }
-        }
+        let (file, bytes) = write::write(&state, &|| !sender.is_closed())?;
+        send_parts(file, bytes, sender)?;
+        taken.observe(begin.elapsed().as_secs_f64());
+        Ok(())
+    })
+}
+
+/// What blocking work sends, and an error behind it however that work fails: a stream that just ends says that it is whole.
+fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static) -> Receiver {
+    let (sender, receiver) = mpsc::channel(PARTS_WAITING_MAX);
+    let parts = sender.clone();
+    let working = tokio::task::spawn_blocking(move || work(&parts));
+    tokio::spawn(async move {
+        let why = match working.await {
+            Ok(Ok(()) | Err(BackupError::Unwanted)) => return,
+            Ok(Err(error)) => with_cause(&error),
+            Err(error) => error.to_string(),
+        };
+        tracing::error!(error = why, "cannot make a snapshot");
+        drop(sender.send(Err(Error::Internal(why).into())).await);
     });
     receiver
+}
+
+fn with_cause(error: &BackupError) -> String {
+    std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 /// Sends until the end, or until the client is gone. Blocks.
@@ -64,4 +76,22 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
 /// One answer of the stream; like etcd's it has no header.
 fn part(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
     pb::SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: describe::STORAGE_VERSION.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn a_snapshot_that_breaks_off_in_a_panic_does_not_end_like_a_whole_one() {
+        let mut parts = stream(|sender| {
+            sender.blocking_send(Ok(part(1, vec![7]))).unwrap();
+            panic!("in the middle")
+        });
+        assert_eq!(parts.recv().await.unwrap().unwrap().remaining_bytes, 1);
+        assert_eq!(parts.recv().await.unwrap().unwrap_err().code(), tonic::Code::Internal);
+        assert!(parts.recv().await.is_none());
+        assert!(stream(|_| Ok(())).recv().await.is_none());
+    }
 }

@@ -17,11 +17,11 @@ pub(super) const LEFT: &str = "member";
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     let left = options.data_dir.join(LEFT);
     let path = left.join("snap/db");
-    // What may not be looked at is not nothing: the member would begin empty, and stay so.
-    if !path.try_exists()? {
-        return Ok(false);
-    }
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
+    // What may not be looked at is not nothing, nor is a log alone: the member would begin empty, and stay so.
+    if !path.try_exists()? {
+        return if wal::is_of_etcd(&log)? { Err(BackupError::NoDatabase(log)) } else { Ok(false) };
+    }
     let database = File::open(&path)?;
     match database.try_lock() {
         Err(TryLockError::WouldBlock) => return Err(BackupError::Running),
@@ -74,12 +74,13 @@ mod tests {
     use kontiki_proto::mvccpb::KeyValue;
     use prost::Message;
 
-    use super::super::{ROCKSDB_BYTES, bolt, fill_state, version};
+    use super::super::{ROCKSDB_BYTES, Transcript, bolt, fill_state, version};
     use super::*;
     use crate::service::identity;
     use crate::state::database::Database;
     use crate::state::places;
     use crate::state::rocks::Budget;
+    use crate::state::store::Identity;
 
     /// Fields of requests.
     const USER_ADDED: usize = 1100;
@@ -182,5 +183,21 @@ mod tests {
         // Nobody tidies up, as after a crash.
         assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));
         assert!(places::current(&state).unwrap_err().is_damage());
+    }
+
+    #[test]
+    fn a_log_without_its_database_is_not_taken_for_no_data() {
+        let folder = tempfile::tempdir().unwrap();
+        let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
+        Transcript::open(folder.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1).unwrap().unwrap();
+        assert!(!take_over(&options).unwrap(), "an earlier member's transcript lies at the same place, and is nobody's data");
+        left(folder.path(), LEASE_ENDED);
+        std::fs::remove_dir_all(folder.path().join("member/snap")).unwrap();
+        assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is gone"));
+        let elsewhere = folder.path().join("elsewhere");
+        std::fs::rename(folder.path().join("member/wal"), &elsewhere).unwrap();
+        options.log_dir = Some(elsewhere);
+        assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is gone"));
     }
 }

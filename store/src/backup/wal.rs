@@ -114,6 +114,24 @@ pub fn behind(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     Ok(log)
 }
 
+/// Whether an etcd has written a log into a folder. It notes there how far that is decided, which no transcript does.
+pub(super) fn is_of_etcd(folder: &Path) -> io::Result<bool> {
+    let segments = match segments(folder) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(false),
+        segments => segments?,
+    };
+    for (_, name) in segments {
+        let mut segment = BufReader::new(File::open(folder.join(name))?);
+        // The end of either may be torn.
+        while let Ok(Some(found)) = record(&mut segment) {
+            if found.kind == STATE {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// The checksum of a record behind one that has another.
 pub(super) fn sum(before: u32, data: &[u8]) -> u32 {
     let mut sum = Crc32c::after(before);

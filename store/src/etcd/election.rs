@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::queue::{self, Waiting};
+use super::queue::{self, Taken, Waiting};
 use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
@@ -31,7 +31,7 @@ impl election::election_server::Election for Services {
         let store = self.of(&request).await?;
         let election::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let (place, before, mut header) = queue::take(&store, &name, lease, value.clone()).await?;
+        let Taken { place, before, mut header, .. } = queue::take(&store, &name, lease, value.clone()).await?;
         let waiting = Waiting::new(&store, &place);
         if before.is_some_and(|before| before.value != value) {
             header = proclaim(&store, &place.key, place.revision, place.lease, value).await?;
@@ -109,12 +109,15 @@ async fn proclaim(
 
 /// Tells what one leader proclaims, until it leads no more.
 async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Result<(), Error> {
-    let (leader, header) = queue::first(store, name).await?;
-    let now = header.as_ref().map_or(0, |header| header.revision);
-    let Some(leader) = leader else { return queue::filled(store, name, now + 1).await };
+    let revision = |header: Option<pb::ResponseHeader>| header.map_or(0, |header| header.revision);
+    let (leader, header) = match queue::first(store, name).await? {
+        (None, header) => queue::filled(store, name, revision(header) + 1).await?,
+        found => found,
+    };
+    let Some(leader) = leader else { return Ok(()) };
     let key = leader.key.clone();
     tell(observer, header, leader).await?;
-    let request = pb::WatchCreateRequest { key, start_revision: now + 1, ..Default::default() };
+    let request = pb::WatchCreateRequest { key, start_revision: revision(header) + 1, ..Default::default() };
     let mut events = store.watch(request).await?;
     loop {
         let response = events.recv().await.ok_or(Error::Stopped)?;

@@ -17,7 +17,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::http::page;
+use super::CommonName;
+use super::http::{TEXT, page};
 use super::serve::admit;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::service::Handle;
@@ -79,6 +80,7 @@ const PATHS: &[(&str, &str, &str)] = &[
 /// JSON is larger than what it stands for.
 const BODY_BYTES_MAX: usize = 3 * REQUEST_BYTES_MAX;
 const JSON: &str = "application/json";
+const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
 
 /// The gateway.
 pub(super) struct Gateway {
@@ -100,6 +102,11 @@ impl Gateway {
 
     /// Answers one request.
     pub(super) async fn answer(&self, handle: &Handle, request: Request<Incoming>) -> Response<Body> {
+        // Certificates name no users here: whoever counts on that is told.
+        let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
+        if is_named && handle.core.state.auth().enabled {
+            return page(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
+        }
         let path = request.uri().path();
         let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
         let Some(method) = rest.and_then(|rest| self.methods.get(rest)) else {

@@ -30,7 +30,7 @@ pub(super) struct Pages {
 }
 
 const JSON: &str = "application/json";
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 impl Pages {
     pub(super) fn new(services: Services, routes: Routes, meter: &Arc<Meter>) -> Self {

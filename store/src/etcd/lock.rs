@@ -6,7 +6,7 @@ use kontiki_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::queue::{self, Waiting};
+use super::queue::{self, Taken, Waiting};
 use crate::kv::Kv;
 
 #[tonic::async_trait]
@@ -15,7 +15,11 @@ impl Lock for Services {
         let store = self.of(&request).await?;
         let LockRequest { name, lease } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let (place, _, _) = queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
+        let Taken { place, was_first, header, .. } = queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
+        // Whoever holds it does not wait: it would lose the lock with a call that fails.
+        if was_first {
+            return Ok(Response::new(LockResponse { header, key: place.key }));
+        }
         let waiting = Waiting::new(&store, &place);
         queue::wait(&store, &name, &place).await?;
         // The lease may have ended meanwhile, and the place with it.

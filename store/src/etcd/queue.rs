@@ -53,14 +53,18 @@ pub(super) async fn lease(store: &Handle, given: i64) -> Result<i64, Error> {
     Ok(store.lease_grant(pb::LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 }).await?.id)
 }
 
-/// Takes the place of a lease in a queue, or finds the one that it has. The second value is what the key already
-/// held, if it had a place.
-pub(super) async fn take(
-    store: &Handle,
-    name: &[u8],
-    lease: i64,
-    value: Bytes,
-) -> Result<(Place, Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
+/// A place, as it was when it was asked for.
+pub(super) struct Taken {
+    pub(super) place: Place,
+    /// What the key held, if the lease had its place already.
+    pub(super) before: Option<KeyValue>,
+    /// Whether it had, and was the first.
+    pub(super) was_first: bool,
+    pub(super) header: Option<pb::ResponseHeader>,
+}
+
+/// Takes the place of a lease in a queue, or finds the one that it has.
+pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) -> Result<Taken, Error> {
     let mut key = BytesMut::from(prefix(name).as_ref());
     key.put_slice(format!("{lease:x}").as_bytes());
     let key = key.freeze();
@@ -70,16 +74,18 @@ pub(super) async fn take(
         .txn(pb::TxnRequest {
             compare: vec![taken_at(&key, 0)],
             success: vec![operation(pb::request_op::Request::RequestPut(put))],
-            failure: vec![operation(pb::request_op::Request::RequestRange(get))],
+            failure: [get, first_of(name)].map(pb::request_op::Request::RequestRange).map(operation).into(),
         })
         .await?;
-    let before = answer.responses.into_iter().find_map(|response| match response.response {
+    let mut found = answer.responses.into_iter().filter_map(|response| match response.response {
         Some(pb::response_op::Response::ResponseRange(found)) => found.kvs.into_iter().next(),
         _ => None,
     });
+    let (before, first) = (found.next(), found.next());
     let now = answer.header.as_ref().map_or(0, |header| header.revision);
     let revision = before.as_ref().map_or(now, |before| before.create_revision);
-    Ok((Place { key, revision, lease }, before, answer.header))
+    let was_first = first.is_some_and(|first| first.create_revision == revision);
+    Ok(Taken { place: Place { key, revision, lease }, before, was_first, header: answer.header })
 }
 
 /// Waits until nobody stands before a place.
@@ -118,29 +124,41 @@ async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
 
 /// The first of a queue.
 pub(super) async fn first(store: &Handle, name: &[u8]) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
+    let found = store.range(first_of(name)).await?;
+    Ok((found.kvs.into_iter().next(), found.header))
+}
+
+fn first_of(name: &[u8]) -> pb::RangeRequest {
     let prefix = prefix(name);
-    let request = pb::RangeRequest {
+    pb::RangeRequest {
         range_end: end(&prefix),
         key: prefix,
         limit: 1,
         sort_order: SortOrder::Ascend.into(),
         sort_target: SortTarget::Create.into(),
         ..Default::default()
-    };
-    let found = store.range(request).await?;
-    Ok((found.kvs.into_iter().next(), found.header))
+    }
 }
 
-/// Waits until somebody stands in a queue that was empty.
-pub(super) async fn filled(store: &Handle, name: &[u8], from: i64) -> Result<(), Error> {
+/// Waits for the first who stands in a queue that was empty, and tells it as of that moment. Nobody where history was compacted
+/// meanwhile: look again.
+pub(super) async fn filled(
+    store: &impl Kv,
+    name: &[u8],
+    from: i64,
+) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
     let key = prefix(name);
     let request = pb::WatchCreateRequest { range_end: end(&key), key, start_revision: from, ..Default::default() };
     let mut events = store.watch(request).await?;
     loop {
         let response = events.recv().await.ok_or(Error::Stopped)?;
-        let put = |event: &kontiki_proto::mvccpb::Event| event.r#type == EventType::Put as i32;
-        if response.canceled || response.events.iter().any(put) {
-            return Ok(());
+        if response.canceled {
+            return Ok((None, None));
+        }
+        let put = response.events.into_iter().find(|event| event.r#type == EventType::Put as i32);
+        if let Some(first) = put.and_then(|event| event.kv) {
+            let header = pb::ResponseHeader { revision: first.mod_revision, ..response.header.unwrap_or_default() };
+            return Ok((Some(first), Some(header)));
         }
     }
 }
@@ -207,12 +225,26 @@ impl Drop for Waiting {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::memory::MemoryStore;
 
     #[test]
     fn a_queue_is_the_keys_below_its_name() {
         let prefix = prefix(b"jobs");
         assert_eq!(prefix, "jobs/");
         assert_eq!(end(&prefix), "jobs0");
+    }
+
+    #[tokio::test]
+    async fn the_first_in_an_empty_queue_is_told_though_it_is_gone_by_now() {
+        let store = MemoryStore::new();
+        let put = |value: &'static str| pb::PutRequest { key: "chair/7".into(), value: value.into(), ..Default::default() };
+        let begun = store.put(put("one")).await.unwrap().header.unwrap().revision;
+        store.put(put("two")).await.unwrap();
+        store.delete_range(pb::DeleteRangeRequest { key: "chair/7".into(), ..Default::default() }).await.unwrap();
+        let (leader, header) = filled(&store, b"chair", begun).await.unwrap();
+        assert_eq!(leader.unwrap().value, "one");
+        assert_eq!(header.unwrap().revision, begun, "what it proclaimed later is still to be told");
     }
 }

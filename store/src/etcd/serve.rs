@@ -211,6 +211,9 @@ impl hyper::service::Service<Request<Incoming>> for Front {
     type Future = Pin<Box<dyn Future<Output = Result<Response<Reply>, Infallible>> + Send>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        if let Some(name) = &self.name {
+            request.extensions_mut().insert(name.clone());
+        }
         let kind = request.headers().get(header::CONTENT_TYPE).map(::http::HeaderValue::as_bytes);
         let is_grpc = kind.is_some_and(|kind| kind.starts_with(b"application/grpc"));
         if !is_grpc || matches!(self.serves, Serves::Http | Serves::Metrics) {
@@ -225,9 +228,6 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         if let Err(error) = admit(&self.pages.services().handle, &request) {
             call.ending().end(0, Err(error.code()));
             return Box::pin(std::future::ready(Ok(tonic::Status::from(error).into_http().map(Reply::Other))));
-        }
-        if let Some(name) = &self.name {
-            request.extensions_mut().insert(name.clone());
         }
         let Some(frequent) = Frequent::of(&request) else {
             let answering = self.routes.clone().call(request.map(|body| call.request(body)));

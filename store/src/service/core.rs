@@ -59,6 +59,8 @@ pub struct Core {
     pub network: Network,
     /// Since when members answer without a break, while this member leads.
     pub reachable: Reachable,
+    /// Held by whoever changes the membership, from the look at the rules to the last step.
+    pub changing: tokio::sync::Mutex<()>,
     /// Who has called it since it leads.
     pub callers: Callers,
     /// When it heard of its leader last.

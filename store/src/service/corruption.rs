@@ -101,16 +101,20 @@ async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     Ok(answers.iter().filter_map(|(id, answer)| Some((*id, Holding::of(answer, own.revision, reached)?))).collect())
 }
 
-/// Compares once; raises the alarm CORRUPT for whoever differs.
-async fn check(core: &Core) -> Result<(), Error> {
+/// Compares once; raises the alarm CORRUPT for whoever differs. Returns whether all members were compared, and hold the same.
+async fn check(core: &Core) -> Result<bool, Error> {
     read_index::wait(core).await?;
-    for member_id in different(&ask(core).await?) {
+    let compared = ask(core).await?;
+    let odd = different(&compared);
+    for &member_id in &odd {
         tracing::error!(member_id = format!("{member_id:x}"), "found hash mismatch; the alarm CORRUPT is raised");
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Corrupt as i32 };
         propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await?;
     }
-    Ok(())
+    let (_, membership) = core.state.applied();
+    let is_whole = membership.membership().nodes().all(|(id, _)| compared.iter().any(|(other, _)| other == id));
+    Ok(is_whole && odd.is_empty())
 }
 
 /// Compares again and again, while this member leads.
@@ -130,7 +134,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// Compares after compactions, while this member leads.
+/// Compares after each compaction until all members are found to agree, while this member leads.
 pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
     let mut interval = tokio::time::interval(interval.max(INTERVAL_MIN));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -145,9 +149,11 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
             continue;
         }
         match check(&core).await {
-            Ok(()) => {
-                compared = compacted;
-                tracing::info!(compact_revision = compacted, "finished compaction hash check");
+            Ok(all_agree) => {
+                if all_agree {
+                    compared = compacted;
+                }
+                tracing::info!(compact_revision = compacted, all_agree, "finished compaction hash check");
             }
             Err(error) => tracing::debug!(%error, "the members are not compared"),
         }

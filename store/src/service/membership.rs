@@ -144,6 +144,7 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
+    let _turn = turn(core)?;
     let known = known(core)?;
     let learners_max = usize::try_from(request.learners_max).unwrap_or(usize::MAX);
     match change {
@@ -173,6 +174,11 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
             promoted
         }
     }
+}
+
+/// The right to change the membership. Whoever finds another change under way asks again.
+fn turn(core: &Core) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
+    core.changing.try_lock().map_err(|_| Error::LeaderChanged)
 }
 
 /// Lets another voter lead, once it can. Consensus takes no transfer back: one that is silent, or lacks much of the log, could leave
@@ -313,12 +319,35 @@ pub async fn run(core: Arc<Core>) {
             tracing::warn!(remote_peer_id = format!("{id:x}"), "peer became inactive");
             core.metrics.peers.lost(core.member_id, id);
         }
-        if let Some(id) = joining(&core)
-            && let Err(error) = promote(&core, id).await
+        if due(&core).is_some()
+            && let Err(error) = make_due(&core).await
         {
-            tracing::debug!(%error, "a new member does not vote yet");
+            tracing::debug!(%error, "the voters are not changed yet");
         }
     }
+}
+
+/// The change of voters that a leader makes without being asked.
+fn due(core: &Core) -> Option<Change> {
+    let membership = core.membership().ok()?;
+    half_made(membership.membership()).or_else(|| joining(core).map(Change::Promote))
+}
+
+async fn make_due(core: &Core) -> Result<(), Error> {
+    let _turn = turn(core)?;
+    match due(core) {
+        Some(Change::Remove(id)) => remove(core, id).await.map(drop),
+        Some(Change::Promote(id)) => promote(core, id).await.map(drop),
+        _ => Ok(()),
+    }
+}
+
+/// Voters change in two steps, between which both the old and the new ones must have a quorum. The second is left undone where
+/// whoever asked goes away, or the leader does; the same change once more makes it.
+fn half_made(membership: &Membership) -> Option<Change> {
+    let [old, new] = membership.get_joint_config().as_slice() else { return None };
+    let goes = old.difference(new).next().copied().map(Change::Remove);
+    goes.or_else(|| new.difference(old).next().copied().map(Change::Promote))
 }
 
 /// Which peers are there, as far as this member can tell: a leader hears of all, whoever follows of the leader alone.
@@ -393,6 +422,17 @@ mod tests {
         ] {
             assert!(holds(&membership, &made) && !holds(&membership, &not_made), "{made:?} {not_made:?}");
         }
+    }
+
+    #[test]
+    fn a_change_that_is_half_made_is_told_from_the_old_and_the_new_voters() {
+        let of = |voters: &[&[u64]]| {
+            let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, Peer::default())).collect();
+            half_made(&Membership::new(voters.iter().map(|ids| ids.iter().copied().collect()).collect(), members).unwrap())
+        };
+        assert_eq!(of(&[&[1, 2]]), None);
+        assert_eq!(of(&[&[1, 2], &[1, 2, 3]]), Some(Change::Promote(3)));
+        assert_eq!(of(&[&[1, 2, 3], &[1, 3]]), Some(Change::Remove(2)));
     }
 
     #[test]

@@ -379,6 +379,7 @@ fn open(
             raft: OnceLock::new(),
             network,
             reachable: Reachable::default(),
+            changing: tokio::sync::Mutex::new(()),
             callers: Callers::default(),
             heard: Heard::default(),
             leader: watch::Sender::new(None),

@@ -28,7 +28,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 pub use self::connection::{Callers, Connection, Connector, Dial, Dialing, Io, accept};
 pub use self::fresh::{Fresh, Stamp, stamp};
 use self::names::Names;
-pub use self::names::anyone;
+pub use self::names::{anyone, is_of_suite};
 use self::revocation::Revocation;
 use self::verifier::Verifier;
 

@@ -12,8 +12,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::TlsFiles;
 
-/// Whether etcd's flags know a suite by a name.
-pub(super) fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
+/// Whether the flags of Go's programs know a suite by a name.
+#[must_use]
+pub fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
     let own = format!("{suite:?}").replace("TLS13_", "TLS_");
     // Two of them have a shorter name too.
     own == name || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))

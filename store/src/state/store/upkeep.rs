@@ -127,6 +127,10 @@ impl State {
             let mut current = self.memory.write();
             // Held until everything that a read looks at has changed.
             let mut known = self.known.write();
+            if known.auth != memory.auth {
+                // Nothing says whose password has changed, or who was removed and made anew, in the entries that are left out.
+                self.tokens.forget(None);
+            }
             *known = Known::of(&memory, self.identity.member_id);
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
             *current = memory;
@@ -147,7 +151,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use futures::FutureExt;
     use kontiki_proto::etcdserverpb as pb;
+    use kontiki_proto::kontiki::store::v1::auth_change::Change;
     use kontiki_proto::kontiki::store::v1::proposal::Operation;
+    use kontiki_proto::kontiki::store::v1::{AuthChange, AuthToken};
 
     use crate::mvcc::range::KeyRange;
     use crate::state::tests::Real;
@@ -167,5 +173,28 @@ mod tests {
         state.install(checkpoint.path()).unwrap();
         assert!(parked.stirred().now_or_never().is_some());
         assert_eq!(parked.take_woken(), [(7, (), 3)]);
+    }
+
+    #[test]
+    fn a_token_ends_with_its_password_also_where_a_snapshot_brings_the_new_one() {
+        let auth = |change| Operation::Auth(AuthChange { change: Some(change) });
+        let login = [
+            auth(Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() })),
+            auth(Change::Token(AuthToken { user: "u".into(), token: "t".into() })),
+        ];
+        let (mut sender, mut receiver) = (Real::new(), Real::new());
+        sender.apply(&login);
+        receiver.apply(&login);
+        let state = receiver.state.clone().unwrap();
+        let counts_after_snapshot = |sender: &Real| {
+            let checkpoint = state.outgoing();
+            sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
+            state.install(checkpoint.path()).unwrap();
+            state.tokens().read("t", std::time::Instant::now()).is_ok()
+        };
+        assert!(counts_after_snapshot(&sender), "the users are as they were");
+        let change = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
+        sender.apply(&[auth(Change::UserChangePassword(change))]);
+        assert!(!counts_after_snapshot(&sender));
     }
 }
