@@ -1,7 +1,5 @@
 //! Typed requests over any [`Transport`].
 
-mod subresource;
-
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -10,6 +8,7 @@ use http_body_util::BodyExt;
 use kontiki_api::{resources::ResourceKey, status::Status};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::Instant;
 
 use crate::{
     error::Error,
@@ -21,6 +20,8 @@ use crate::{
 
 /// How long a request that is no watch may take.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
+/// How often a request is sent again that a server had no room for.
+const RETRIES_MAX: usize = 10;
 
 /// A client of one cluster with one identity. Cheap to clone.
 #[derive(Clone)]
@@ -51,6 +52,18 @@ impl Client {
         self.decoded(Method::GET, path_of(key, namespace, name)?, "", Bytes::new()).await
     }
 
+    /// Reads a subresource, such as `scale`.
+    pub async fn get_subresource<T: DeserializeOwned>(
+        &self,
+        key: ResourceKey,
+        namespace: &str,
+        name: &str,
+        subresource: &str,
+    ) -> Result<T, Error> {
+        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
+        self.decoded(Method::GET, path, "", Bytes::new()).await
+    }
+
     /// Reads a list; an empty `namespace` means all of them.
     pub async fn list<T: DeserializeOwned>(
         &self,
@@ -58,7 +71,7 @@ impl Client {
         namespace: &str,
         params: &ListParams,
     ) -> Result<List<T>, Error> {
-        let path = with_query(path_of(key, namespace, "")?, &params.query());
+        let path = with_query(collection_of(key, namespace)?, &params.query());
         self.decoded(Method::GET, path, "", Bytes::new()).await
     }
 
@@ -69,7 +82,7 @@ impl Client {
         namespace: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = path_of(key, namespace, "")?;
+        let path = collection_of(key, namespace)?;
         let body = encode(&path, body)?;
         self.decoded(Method::POST, path, JSON, body).await
     }
@@ -153,7 +166,7 @@ impl Client {
 
     /// Begins a watch.
     pub async fn watch(&self, key: ResourceKey, namespace: &str, params: &WatchParams) -> Result<WatchStream, Error> {
-        let path = with_query(path_of(key, namespace, "")?, &params.query());
+        let path = with_query(collection_of(key, namespace)?, &params.query());
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
             return Err(failure(&path, response).await);
@@ -161,20 +174,32 @@ impl Client {
         Ok(WatchStream::new(path, response.into_body()))
     }
 
-    /// Sends any request and returns the body of a successful answer.
+    /// Sends any request and returns the body of a successful answer. A server that has no room for it and says when to come
+    /// again is asked again then, as long as there is time.
     pub async fn request(&self, method: Method, path: String, content_type: &str, body: Bytes) -> Result<Bytes, Error> {
+        let (deadline, mut retries) = (Instant::now() + REQUEST_DEADLINE, 0);
+        loop {
+            let result = self.attempt(&method, &path, content_type, body.clone(), deadline).await;
+            let again = result.as_ref().err().and_then(Error::retry_after).map(|pause| Instant::now() + pause);
+            let Some(again) = again.filter(|again| *again < deadline && retries < RETRIES_MAX) else { return result };
+            retries += 1;
+            tokio::time::sleep_until(again).await;
+        }
+    }
+
+    async fn attempt(&self, method: &Method, path: &str, content_type: &str, body: Bytes, end: Instant) -> Result<Bytes, Error> {
         let work = async {
-            let response = self.send(method.clone(), &path, content_type, body).await?;
+            let response = self.send(method.clone(), path, content_type, body).await?;
             if !response.status().is_success() {
-                return Err(failure(&path, response).await);
+                return Err(failure(path, response).await);
             }
-            collect(&path, response.into_body()).await
+            collect(path, response.into_body()).await
         };
-        let began = tokio::time::Instant::now();
-        let result = tokio::time::timeout(REQUEST_DEADLINE, work).await;
-        let timeout = |_| Error::Timeout { method: method.to_string(), path: path.clone(), deadline: REQUEST_DEADLINE };
+        let began = Instant::now();
+        let result = tokio::time::timeout_at(end, work).await;
+        let timeout = |_| Error::Timeout { method: method.to_string(), path: path.to_owned(), deadline: REQUEST_DEADLINE };
         let result = result.map_err(timeout).flatten();
-        metrics::count_request(&method, &result, began.elapsed());
+        metrics::count_request(method, &result, began.elapsed());
         result
     }
 
@@ -214,16 +239,28 @@ const JSON: &str = "application/json";
 /// What is escaped of a name in a path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 
-/// The path of an object, or of a collection. Names come from what any user writes, as an owner's does, and must lead nowhere
-/// else. Servers take an escaped slash for a slash.
+/// A name as a part of a path, or why it can be none. Names come from what any user writes, as an owner's does, and must lead
+/// nowhere else: no name at all would lead to the whole collection, and servers take an escaped slash for a slash.
+pub fn path_segment(name: &str) -> Result<Cow<'_, str>, String> {
+    if name.contains('/') || matches!(name, "" | "." | "..") {
+        return Err(format!("invalid resource name {name:?}"));
+    }
+    Ok(utf8_percent_encode(name, ESCAPED).into())
+}
+
+fn segment_of(key: ResourceKey, name: &str) -> Result<Cow<'_, str>, Error> {
+    path_segment(name).map_err(|message| Error::Encode { path: key.plural.to_owned(), message })
+}
+
+/// The path of a collection.
+fn collection_of(key: ResourceKey, namespace: &str) -> Result<String, Error> {
+    let namespace = if namespace.is_empty() { Cow::Borrowed("") } else { segment_of(key, namespace)? };
+    Ok(key.path(&namespace, ""))
+}
+
+/// The path of an object.
 fn path_of(key: ResourceKey, namespace: &str, name: &str) -> Result<String, Error> {
-    let [namespace, name] = [namespace, name].map(|part| {
-        if part.contains('/') || matches!(part, "." | "..") {
-            return Err(Error::Encode { path: key.plural.to_owned(), message: format!("invalid resource name {part:?}") });
-        }
-        Ok(Cow::<str>::from(utf8_percent_encode(part, ESCAPED)))
-    });
-    Ok(key.path(&namespace?, &name?))
+    Ok(format!("{}/{}", collection_of(key, namespace)?, segment_of(key, name)?))
 }
 
 fn with_query(mut path: String, query: &str) -> String {
@@ -248,9 +285,10 @@ async fn collect(path: &str, body: ResponseBody) -> Result<Bytes, Error> {
     }
 }
 
-/// The Status in the answer, or one made from its code where the body is none.
+/// The Status in the answer, or one made from its head where the body is none.
 async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
     let code = response.status();
+    let pause = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
     let body = match collect(path, response.into_body()).await {
         Ok(body) => body,
         Err(error) => return error,
@@ -259,7 +297,11 @@ async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
         Ok(status) if status.kind == "Status" => Error::Status(Box::new(status)),
         _ => {
             let reason = code.canonical_reason().unwrap_or_default().replace(' ', "");
-            Error::Status(Box::new(Status::failure(code.as_u16(), &reason, String::from_utf8_lossy(&body))))
+            let status = Status::failure(code.as_u16(), &reason, String::from_utf8_lossy(&body));
+            Error::Status(Box::new(match pause {
+                Some(seconds) => status.with_retry_after(seconds),
+                None => status,
+            }))
         }
     }
 }
@@ -267,6 +309,8 @@ async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use async_trait::async_trait;
     use http_body_util::Full;
     use kontiki_api::resources::PODS;
@@ -293,6 +337,48 @@ mod tests {
         for (namespace, name) in [("n", "a/proxy/admin"), ("n", ".."), ("n/secrets", "a")] {
             let answer = client.get::<String>(PODS, namespace, name).await;
             assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn who_names_nothing_deletes_nothing() {
+        let answer = Client::new(Arc::new(Echo), "test").delete(PODS, "n", "", &DeleteOptions::default()).await;
+        assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
+    }
+
+    /// Has no room for the first requests, and says so in plain words as kube-apiserver does.
+    struct Busy {
+        refusals: usize,
+        pause: Option<u32>,
+        asked: AtomicUsize,
+    }
+
+    #[async_trait]
+    impl Transport for Busy {
+        async fn send(&self, request: Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let mut response = Echo.send(request).await?;
+            if self.asked.fetch_add(1, Ordering::Relaxed) < self.refusals {
+                *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
+                if let Some(pause) = self.pause {
+                    response.headers_mut().insert(header::RETRY_AFTER, http::HeaderValue::from(pause));
+                }
+            }
+            Ok(response)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_server_is_asked_again_when_it_says_but_not_for_ever() {
+        for (refusals, pause, wanted) in [
+            (2, Some(3), (None, 3, 6)),
+            (99, None, (Some(429), 1, 0)),
+            (99, Some(1), (Some(429), 11, 10)),
+            (99, Some(20), (Some(429), 2, 20)),
+        ] {
+            let (server, began) = (Arc::new(Busy { refusals, pause, asked: AtomicUsize::new(0) }), tokio::time::Instant::now());
+            let answer = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
+            let code = answer.err().map(|error| error.status().unwrap().code);
+            assert_eq!((code, server.asked.load(Ordering::Relaxed), began.elapsed().as_secs()), wanted);
         }
     }
 }

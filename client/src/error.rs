@@ -97,6 +97,12 @@ impl Error {
         self.status().is_some_and(|status| status.code == 410)
     }
 
+    /// 429: nothing was done. When to come again, if the server says so.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        let seconds = self.status().filter(|status| status.code == 429)?.details.as_ref()?.retry_after_seconds;
+        (seconds > 0).then(|| Duration::from_secs(u64::from(seconds)))
+    }
+
     /// 403 because the namespace is being removed: nothing more will succeed there.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey};
-use kontiki_client::Patch;
+use kontiki_client::{Error, Patch};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +128,12 @@ pub fn start_replication(context: &Arc<Context>, cancel: CancellationToken) -> B
 async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Reconciled {
     let meta = &set.metadata;
     if let Some(wait) = context.unseen.wait_of(meta) {
-        return Ok(Some(wait));
+        let (mut status, again) = status(set, &context::owned(&context.pods, meta), None, Timestamp::now());
+        // The pods are counted, but nothing was done about what the set wants.
+        for kept in ["observedGeneration", "conditions"] {
+            status[kept] = set.status[kept].clone();
+        }
+        return report(context, key, set, status).await.map(|()| run::sooner(Some(wait), again));
     }
     let owner = Owner { key, meta };
     let mut near = context::near(&context.pods, meta);
@@ -149,16 +154,23 @@ async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Recon
         (Ok(()), Err(error)) => Some(("FailedDelete", error.to_string())),
         (Ok(()), Ok(())) => None,
     };
-    let (mut status, again) = status(set, &context::owned(&context.pods, meta), failure, Timestamp::now());
+    let (status, again) = status(set, &context::owned(&context.pods, meta), failure, Timestamp::now());
+    report(context, key, set, status).await?;
+    created.and(deleted).map(|()| again)
+}
+
+/// Writes a status, if it is news.
+async fn report(context: &Context, key: ResourceKey, set: &Workload, mut status: Value) -> Result<(), Error> {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
     }
-    if differs(set, &status) {
-        let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-        let written = context.client().patch::<Value>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
-        run::gone(written.await.map(drop))?;
+    if !differs(set, &status) {
+        return Ok(());
     }
-    created.and(deleted).map(|()| again)
+    let meta = &set.metadata;
+    let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
+    let written = context.client().patch::<Value>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+    run::gone(written.await.map(drop))
 }
 
 /// Pods of the sets that belong to the same owner.

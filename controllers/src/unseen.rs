@@ -26,32 +26,30 @@ pub struct Unseen(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
 /// A pod that is being asked for; it is not waited for unless it is confirmed.
 pub struct Announced<'a> {
     unseen: &'a Unseen,
-    owner: Option<OwnerKey>,
+    owner: &'a Meta,
 }
 
 impl Announced<'_> {
     /// The pod was made.
-    pub fn confirm(mut self) {
-        self.owner.take();
+    pub fn confirm(self) {
+        std::mem::forget(self);
     }
 }
 
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
-        if let Some(owner) = &self.owner {
-            self.unseen.strike(owner);
-        }
+        self.unseen.strike(&key_of(self.owner));
     }
 }
 
 impl Unseen {
     /// Counts a pod that is about to be asked for.
-    pub fn announce(&self, owner: &Meta) -> Announced<'_> {
+    pub fn announce<'a>(&'a self, owner: &'a Meta) -> Announced<'a> {
         let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|_, (_, until)| now < *until);
         let count = all.get(&key_of(owner)).map_or(0, |(count, _)| *count);
         all.insert(key_of(owner), (count + 1, now + PATIENCE));
-        Announced { unseen: self, owner: Some(key_of(owner)) }
+        Announced { unseen: self, owner }
     }
 
     /// How long an owner has yet to wait at most; `None` where it need not. To be asked before its pods are read.
@@ -84,6 +82,7 @@ pub fn listen(context: &Arc<Context>) {
 
 #[cfg(test)]
 mod tests {
+    use kontiki_api::status::Status;
     use serde_json::{Value, json};
 
     use super::*;
@@ -107,6 +106,22 @@ mod tests {
             let (stalled, time) = ([("/api/v1/pods", testing::frozen(&[]))], Duration::from_secs(30));
             let made = testing::asked_within(SETS, [owner.clone(), node], stalled, time, "/api/v1/namespaces/n/pods").await;
             assert_eq!(made, 1, "{owner}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_set_that_waits_for_its_pod_still_sees_to_its_status() {
+        let mut replicas = set("ReplicaSet");
+        replicas["spec"]["replicas"] = json!(1);
+        for (owner, status) in [
+            (replicas, "/apis/apps/v1/namespaces/n/replicasets/web/status"),
+            (set("DaemonSet"), "/apis/apps/v1/namespaces/n/daemonsets/web/status"),
+        ] {
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+            let refusal = json!(Status::failure(500, "InternalError", "not now"));
+            let documents = [("/api/v1/pods", testing::frozen(&[])), (status, refusal)];
+            let tried = testing::asked_within(SETS, [owner, node], documents, Duration::from_secs(30), status).await;
+            assert!(tried > 1, "{status} was tried {tried} times");
         }
     }
 

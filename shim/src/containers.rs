@@ -6,7 +6,10 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::{
+        fd::{AsFd, BorrowedFd, OwnedFd},
+        unix::fs::OpenOptionsExt,
+    },
     path::{Path, PathBuf},
 };
 
@@ -20,6 +23,9 @@ use crate::{
     processes::{self, End},
     status,
 };
+
+/// What containers say is not for every user of the node; containerd has the same.
+const LOG_MODE: u32 = 0o640;
 
 /// One container.
 struct Container {
@@ -190,7 +196,7 @@ fn kill_group(group: &Path) {
 
 fn open_log(path: &Path) -> Result<File, String> {
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let opened = made.and_then(|()| File::options().append(true).create(true).open(path));
+    let opened = made.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
     opened.map_err(|error| format!("cannot open {}: {error}", path.display()))
 }
 
@@ -203,7 +209,7 @@ fn note(path: &Path, status: &ContainerStatus, durable: bool) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::io::Write;
+    use std::{io::Write, os::unix::fs::MetadataExt};
 
     use super::*;
 
@@ -244,5 +250,12 @@ mod tests {
         };
         assert_eq!((lines(&old), lines(&log_path)), (vec!["one".into(), "two".into(), "three".into()], vec!["four".into()]));
         assert!(containers.reopen_log("other").is_err());
+    }
+
+    #[test]
+    fn other_users_of_the_node_cannot_read_a_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = open_log(&folder.path().join("c/0.log")).unwrap();
+        assert_eq!(log.metadata().unwrap().mode() & 0o007, 0);
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{quantity::Quantity, selector::LabelSelector};
+use kontiki_client::client::path_segment;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -106,7 +107,7 @@ fn shown(selector: Option<&Value>) -> String {
 /// Each pod has a value of its own, and is aimed at like usage.
 async fn of_pods(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let wanted = quantity(own.target.average_value.as_ref())?.ok_or("no average value is aimed at")?;
-    let place = format!("namespaces/{}/pods/*/{}", seen.autoscaler.metadata.namespace, own.metric.name);
+    let place = format!("namespaces/{}/pods/*/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let query = [("labelSelector", seen.selector.to_owned()), ("metricLabelSelector", labels(&own.metric))];
     let mut samples = std::collections::BTreeMap::new();
     for one in custom(seen, &place, &query).await? {
@@ -127,13 +128,14 @@ async fn of_pods(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String
 /// One object, such as an Ingress, has a value that all pods share.
 async fn of_object(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let (object, namespace) = (&own.described_object, &seen.autoscaler.metadata.namespace);
+    let metric = path_segment(&own.metric.name)?;
     let place = if object.kind == "Namespace" && !object.api_version.contains('/') {
-        format!("namespaces/{namespace}/metrics/{}", own.metric.name)
+        format!("namespaces/{namespace}/metrics/{metric}")
     } else {
         let found = discovery::of_kind(seen.client, &object.api_version, &object.kind).await;
         let key = found.map_err(|error| error.to_string())?;
         let resource = if key.group.is_empty() { key.plural.to_owned() } else { format!("{}.{}", key.plural, key.group) };
-        format!("namespaces/{namespace}/{resource}/{}/{}", object.name, own.metric.name)
+        format!("namespaces/{namespace}/{resource}/{}/{metric}", path_segment(&object.name)?)
     };
     let values = custom(seen, &place, &[("metricLabelSelector", labels(&own.metric))]).await?;
     let (replicas, current) = weigh(seen, own, values[0].milli()?)?;
@@ -150,7 +152,7 @@ async fn of_object(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, Stri
 
 /// Something outside of the cluster, such as a queue, has values whose sum all pods share.
 async fn of_outside(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
-    let path = format!("{EXTERNAL}/namespaces/{}/{}", seen.autoscaler.metadata.namespace, own.metric.name);
+    let path = format!("{EXTERNAL}/namespaces/{}/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let values = values(seen, &path, &[("labelSelector", labels(&own.metric))], "external").await?;
     let total = values.iter().try_fold(0_i64, |sum, one| Ok::<_, String>(sum.saturating_add(one.milli()?)))?;
     let (replicas, current) = weigh(seen, own, total)?;
@@ -288,5 +290,13 @@ mod tests {
             json!({"metric": {"name": "requests"}, "describedObject": object, "target": {"type": "Value", "value": "10"}});
         let metric = json!({"type": "Object", "object": metric});
         follows(metric, [group, (path, json!({"items": [value("20", "main")]}))], 4, json!({"value": "20"})).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_name_of_a_metric_is_no_query() {
+        let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/queue%7Cjobs%3Fa%20b";
+        let target = json!({"type": "Value", "value": "10"});
+        let metric = json!({"type": "External", "external": {"metric": {"name": "queue|jobs?a b"}, "target": target}});
+        follows(metric, [(path, json!({"items": [value("20", "")]})), ("/", Value::Null)], 4, json!({"value": "20"})).await;
     }
 }

@@ -138,9 +138,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     if set.metadata.is_deleted() {
         return Ok(None);
     }
-    if let Some(wait) = context.unseen.wait_of(&set.metadata) {
-        return Ok(Some(wait));
-    }
+    let wait = context.unseen.wait_of(&set.metadata);
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, REVISION_HASH).await?;
     let Some(history) = history else { return Ok(None) };
@@ -153,17 +151,18 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
     let now = Timestamp::now();
     let uid = &set.metadata.uid;
-    let mut plan = plan::manage(&seen, now, |node| failures.patience(uid, node, now));
-    if plan.create.is_empty() && plan.delete.is_empty() {
-        plan = Plan { again: plan.again, ..plan::roll(&seen, now) };
-    }
+    let plan = if wait.is_some() { Plan { again: wait, ..Plan::default() } } else { decide(&seen, &failures, now) };
     tell_ended(&context, owner, &plan);
     for pod in plan.ended.iter().filter(|pod| pod.status.phase == "Failed") {
         failures.note(uid, pod.target_node(), now);
     }
     let acted = act(&context, &set, owner, &plan, &hash).await;
     let pods = by_node(context::owned(&context.pods, &set.metadata));
-    let (status, later) = status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
+    let (mut status, later) = status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
+    if wait.is_some() {
+        // The pods are counted, but nothing was done about what the set wants.
+        status["observedGeneration"] = set.status["observedGeneration"].clone();
+    }
     if status::differs(&set.status, &status) {
         let meta = &set.metadata;
         let patch = json!({ "metadata": { "uid": uid, "resourceVersion": meta.resource_version }, "status": status });
@@ -179,6 +178,12 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     };
     revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
     Ok(sooner(plan.again, later))
+}
+
+/// Nodes get their pods first; only then are old pods replaced.
+fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
+    let plan = plan::manage(seen, now, |node| failures.patience(&seen.set.metadata.uid, node, now));
+    if plan.create.is_empty() && plan.delete.is_empty() { Plan { again: plan.again, ..plan::roll(seen, now) } } else { plan }
 }
 
 fn tell_ended(context: &Context, owner: Owner<'_>, plan: &Plan) {

@@ -11,6 +11,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -102,12 +103,14 @@ fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Packs a file; whoever reads its folder meanwhile finds it unpacked or packed, never half.
+/// Packs a file; whoever reads its folder meanwhile finds it unpacked or packed, never half. Nobody may read it who could not.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
     let (half, whole) = (with(tidy::HALF), with(tidy::PACKED));
-    let mut encoder = GzEncoder::new(File::create(&half)?, Compression::default());
-    io::copy(&mut File::open(path)?, &mut encoder)?;
+    let mut plain = File::open(path)?;
+    let packed = File::options().write(true).create(true).truncate(true).mode(plain.metadata()?.mode()).open(&half)?;
+    let mut encoder = GzEncoder::new(packed, Compression::default());
+    io::copy(&mut plain, &mut encoder)?;
     encoder.finish()?;
     fs::rename(&half, &whole)?;
     fs::remove_file(path)
@@ -144,7 +147,7 @@ pub fn remove_outlived(folder: &Path, attempt: u32) -> io::Result<BTreeSet<PathB
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::io::Read;
+    use std::{io::Read, os::unix::fs::PermissionsExt};
 
     use flate2::read::GzDecoder;
 
@@ -164,7 +167,9 @@ mod tests {
         for name in ["0.log", "0.log.1", "0.log.2", "0.log.3", "0.log.4.tmp", "10.log"] {
             fs::write(folder.path().join(name), name).unwrap();
         }
+        fs::set_permissions(folder.path().join("0.log.3"), fs::Permissions::from_mode(0o600)).unwrap();
         make_room(&log, 4).unwrap();
+        assert_eq!(fs::metadata(folder.path().join("0.log.3.gz")).unwrap().mode() & 0o777, 0o600);
         assert_eq!(names(folder.path()), ["0.log", "0.log.2.gz", "0.log.3.gz", "10.log"]);
         let mut text = String::new();
         GzDecoder::new(File::open(folder.path().join("0.log.3.gz")).unwrap()).read_to_string(&mut text).unwrap();

@@ -53,11 +53,8 @@ impl Worker {
             self.container_event(pod, &spec, EventType::Normal, "Killing", &message);
         }
         let end = async {
-            let mut left = *grace;
-            if !grace.is_zero() {
-                ended.wait(after, grace.saturating_sub(began.elapsed())).await;
-                left = grace.saturating_sub(began.elapsed()).max(LEAST);
-            }
+            ended.wait(after, grace.saturating_sub(began.elapsed())).await;
+            let left = grace.saturating_sub(began.elapsed()).max(LEAST);
             if let Err(error) = self.options.runtime.stop_container(id, left).await {
                 tracing::warn!(pod = model::describe(pod), container = name, %error, "cannot stop a container");
             }

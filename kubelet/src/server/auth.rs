@@ -1,4 +1,4 @@
-//! Who else than an API server may ask: the bearer of a token whom the API server knows and lets.
+//! Who may ask: whom a certificate or a token names, if the API server lets them.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/kubelet-authn-authz/>
 
@@ -17,11 +17,45 @@ const CACHE: Duration = Duration::from_secs(30);
 /// Answers that are kept.
 const CACHE_MAX: usize = 256;
 
+/// The API servers' name.
+const API_SERVER: &str = "kube-apiserver-kubelet-client";
+/// Users whom every API server lets do everything: it need not be asked, and need not be there.
+const MASTERS: &str = "system:masters";
+/// Group of all who are known.
+const AUTHENTICATED: &str = "system:authenticated";
+
+/// Whom a certificate of the clients' authority names.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Subject {
+    /// Its common name.
+    pub name: String,
+    /// Its organizations.
+    pub groups: Vec<String>,
+}
+
+impl Subject {
+    fn is_master(&self) -> bool {
+        self.groups.iter().any(|group| group == MASTERS)
+    }
+
+    /// Whether there is room for it however many others are here. That gives it no rights.
+    pub fn has_room(&self) -> bool {
+        self.name == API_SERVER || self.is_master()
+    }
+}
+
+/// What a client has shown.
+#[derive(PartialEq, Eq, Hash)]
+enum Credential {
+    Certificate(Subject),
+    Token(String),
+}
+
 /// A refusal: code and words.
 pub type Refusal = (StatusCode, String);
 
-/// A token, a verb, subresources of the node of which one is enough.
-type Question = (String, &'static str, &'static [&'static str]);
+/// Who asks, a verb, subresources of the node of which one is enough.
+type Question = (Credential, &'static str, &'static [&'static str]);
 
 /// What was answered, and when.
 type Answer = (Instant, Result<(), Refusal>);
@@ -60,17 +94,27 @@ fn subresources(path: &str) -> &'static [&'static str] {
     }
 }
 
+fn unknown() -> Refusal {
+    (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())
+}
+
+fn token(headers: &HeaderMap) -> Option<String> {
+    Some(headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")?.trim().to_owned())
+}
+
 impl Authorizer {
     pub fn new(client: Client, node: &str) -> Self {
         Self { client, node: node.to_owned(), known: Mutex::default() }
     }
 
-    /// Lets a request in, or says why not.
-    pub async fn admit(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
-        let unknown = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
-        let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        let token = bearer.ok_or_else(unknown)?.trim().to_owned();
-        let key = (token, verb(method), subresources(path));
+    /// Lets a request in, or says why not. A token counts where no certificate names anybody.
+    pub async fn admit(&self, shown: Option<&Subject>, method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
+        let credential = match shown {
+            Some(subject) if subject.is_master() => return Ok(()),
+            Some(subject) => Credential::Certificate(subject.clone()),
+            None => Credential::Token(token(headers).ok_or_else(unknown)?),
+        };
+        let key = (credential, verb(method), subresources(path));
         let now = Instant::now();
         if let Some((at, answer)) = self.known.lock().get(&key)
             && now.duration_since(*at) < CACHE
@@ -92,13 +136,24 @@ impl Authorizer {
         answer
     }
 
-    async fn ask(&self, (token, verb, subresources): &Question) -> Result<Result<(), Refusal>, Error> {
-        let review = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token } });
-        let known = self.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
-        if known["status"]["authenticated"] != true {
-            return Ok(Err((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())));
+    /// The user, as a review tells of one; `None` for a token that is nobody's.
+    async fn user(&self, credential: &Credential) -> Result<Option<Value>, Error> {
+        match credential {
+            Credential::Certificate(Subject { name, groups }) => {
+                let groups: Vec<&str> = groups.iter().map(String::as_str).chain([AUTHENTICATED]).collect();
+                Ok(Some(json!({ "username": name, "groups": groups })))
+            }
+            Credential::Token(token) => {
+                let review =
+                    json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token } });
+                let known = self.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
+                Ok((known["status"]["authenticated"] == true).then(|| known["status"]["user"].clone()))
+            }
         }
-        let user = &known["status"]["user"];
+    }
+
+    async fn ask(&self, (credential, verb, subresources): &Question) -> Result<Result<(), Refusal>, Error> {
+        let Some(user) = self.user(credential).await? else { return Ok(Err(unknown())) };
         for subresource in *subresources {
             let review = json!({
                 "apiVersion": "authorization.k8s.io/v1",
@@ -130,7 +185,49 @@ impl Authorizer {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use http_body_util::{BodyExt, Full};
+    use kontiki_client::transport::{ResponseBody, Transport};
+
     use super::*;
+
+    /// An API that knows no token, and lets the group `monitors` see metrics.
+    struct Monitors;
+
+    #[async_trait]
+    impl Transport for Monitors {
+        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+            let review: Value = serde_json::from_slice(request.body()).unwrap();
+            let spec = &review["spec"];
+            let allowed = spec["groups"] == json!(["monitors", "system:authenticated"])
+                && spec["resourceAttributes"]["subresource"] == "metrics";
+            let body = Bytes::from(json!({"status": {"allowed": allowed}}).to_string());
+            Ok(http::Response::new(Full::new(body).map_err(Into::into).boxed_unsync()))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_certificate_may_what_the_api_lets_its_user() {
+        let authorizer = Authorizer::new(Client::new(Arc::new(Monitors), "test"), "a");
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, "Bearer nobody".parse().unwrap());
+        for (name, group, path, refusal) in [
+            ("scraper", "monitors", "/metrics", None),
+            ("scraper", "monitors", "/exec/n/p/c", Some(StatusCode::FORBIDDEN)),
+            ("scraper", "others", "/metrics", Some(StatusCode::FORBIDDEN)),
+            (API_SERVER, "others", "/exec/n/p/c", Some(StatusCode::FORBIDDEN)),
+            ("admin", MASTERS, "/exec/n/p/c", None),
+        ] {
+            let subject = Subject { name: name.to_owned(), groups: vec![group.to_owned()] };
+            let answer = authorizer.admit(Some(&subject), &Method::GET, path, &headers).await;
+            assert_eq!(answer.err().map(|(code, _)| code), refusal, "{name} of {group} at {path}");
+        }
+        assert_eq!(authorizer.admit(None, &Method::GET, "/metrics", &headers).await, Err(unknown()));
+    }
 
     #[test]
     fn paths_stand_for_subresources_of_the_node() {

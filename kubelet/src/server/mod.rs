@@ -1,6 +1,6 @@
 //! The kubelet's API on :10250: logs, commands, forwarded ports, figures, health.
 //!
-//! In: requests of API servers, with a client certificate of the cluster, and of others with a token whom the API
+//! In: requests of API servers and of others, with a client certificate of the cluster or a token, whom the API
 //! server lets ([`auth`]). Out: logs of containers and of the node, the streams of sessions ([`streams`]), figures of pods
 //! and node ([`figures`]). Who is not known or may not is refused before anything is looked at.
 
@@ -159,13 +159,14 @@ async fn connect(
     let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
     drop(handshake);
     let stream = shaken.map_err(|_| "no handshake in time")?.map_err(|error| error.to_string())?;
-    let trusted = tls::is_trusted(stream.get_ref().1);
-    let _room = if trusted { None } else { Some(shared.strangers.try_acquire().map_err(|_| "too many strangers are here")?) };
+    let subject = tls::subject(stream.get_ref().1);
+    let has_room = subject.as_ref().is_some_and(auth::Subject::has_room);
+    let _room = if has_room { None } else { Some(shared.strangers.try_acquire().map_err(|_| "too many strangers are here")?) };
     let answer = |request: Request<Incoming>| {
-        let shared = Arc::clone(&shared);
+        let (shared, subject) = (Arc::clone(&shared), subject.clone());
         async move {
             let is_head = request.method() == Method::HEAD;
-            let mut answer = shared.answer(request, trusted).await;
+            let mut answer = shared.answer(request, subject.as_ref()).await;
             // Which hyper does for HTTP/1 only.
             if is_head {
                 *answer.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
@@ -199,10 +200,10 @@ impl Query {
 }
 
 impl Shared {
-    async fn answer(&self, request: Request<Incoming>, trusted: bool) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, subject: Option<&auth::Subject>) -> Response<Body> {
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-        if !trusted && let Err(refusal) = self.auth.admit(request.method(), &path, request.headers()).await {
+        if let Err(refusal) = self.auth.admit(subject, request.method(), &path, request.headers()).await {
             return text(refusal.0, refusal.1);
         }
         let query = Query::of(&request);

@@ -1,4 +1,4 @@
-//! Who may speak to the kubelet: the API servers and the cluster's administrators, by certificate.
+//! TLS of the kubelet's API, and whom a client's certificate names.
 
 use std::{fmt, sync::Arc};
 
@@ -11,12 +11,8 @@ use rustls::{
 use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::auth::Subject;
 use crate::{Error, Options, options::Certificate};
-
-/// The API servers' name.
-const API_SERVER: &str = "kube-apiserver-kubelet-client";
-/// Users who may do everything.
-const MASTERS: &str = "system:masters";
 
 /// Shows the node's certificate as it is at each handshake.
 struct Shown(Certificate);
@@ -33,7 +29,7 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-/// Sets TLS up. A client without a certificate may ask for health alone.
+/// Sets TLS up. A client without a certificate may show a token later.
 pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
     let wrong = |error: &dyn std::fmt::Display| Error::Tls(error.to_string());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -54,12 +50,12 @@ pub fn acceptor(options: &Options) -> Result<TlsAcceptor, Error> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Whether the other side showed the certificate of an API server or an administrator.
-pub fn is_trusted(connection: &ServerConnection) -> bool {
-    let Some(leaf) = connection.peer_certificates().and_then(|chain| chain.first()) else { return false };
-    let Ok((_, certificate)) = X509Certificate::from_der(leaf) else { return false };
+/// Whom the other side's certificate names, if it has shown one. The handshake takes none but those of the clients' authority.
+pub fn subject(connection: &ServerConnection) -> Option<Subject> {
+    let leaf = connection.peer_certificates()?.first()?;
+    let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let subject = certificate.subject();
-    let is =
-        |value: &x509_parser::prelude::AttributeTypeAndValue<'_>, wanted: &str| value.as_str().is_ok_and(|text| text == wanted);
-    subject.iter_common_name().any(|name| is(name, API_SERVER)) || subject.iter_organization().any(|group| is(group, MASTERS))
+    let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?.to_owned();
+    let groups = subject.iter_organization().filter_map(|group| group.as_str().ok()).map(str::to_owned).collect();
+    Some(Subject { name, groups })
 }

@@ -323,10 +323,11 @@ fn policies_that_somebody_flushes_come_back_however_much_else_happens() {
     in_a_namespace(|| async {
         let keeper = keeper(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
         let keep = keeper.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
+        // Each round ends with news for the next.
+        let mut rounds = keeper.covered.subscribe();
         let churn = async {
-            loop {
+            while rounds.changed().await.is_ok() {
                 keeper.news.tell_of(("else".to_owned(), "web".to_owned()));
-                tokio::time::sleep(GATHER).await;
             }
         };
         tokio::select! {

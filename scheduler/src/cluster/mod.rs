@@ -50,27 +50,24 @@ impl NodeInfo {
         Self { node, pods: Vec::new(), with_affinity: 0, with_ports: 0, requested, scored: (0, 0), generation: 0 }
     }
 
-    fn count(&mut self, pod: &Pod, sign: i64) {
-        self.requested.add(&pod.spec.requests, sign);
-        self.scored.0 += sign * pod.spec.score_requests.0;
-        self.scored.1 += sign * pod.spec.score_requests.1;
-        let one = |number: usize, is: bool| number.saturating_add_signed(if is { sign as isize } else { 0 });
-        self.with_affinity = one(self.with_affinity, pod.has_pod_affinity());
-        self.with_ports = one(self.with_ports, !pod.spec.host_ports.is_empty());
-    }
-
     /// Puts a pod there.
     pub fn add(&mut self, pod: Arc<Pod>) {
-        self.count(&pod, 1);
+        self.requested.add(&pod.spec.requests);
+        let (cpu, memory) = pod.spec.score_requests;
+        self.scored = (self.scored.0.saturating_add(cpu), self.scored.1.saturating_add(memory));
+        self.with_affinity += usize::from(pod.has_pod_affinity());
+        self.with_ports += usize::from(!pod.spec.host_ports.is_empty());
         self.pods.push(pod);
     }
 
-    /// Takes a pod away.
+    /// Takes a pod away. The others are counted anew: nothing can be taken from a sum that has reached its end.
     pub fn remove(&mut self, uid: &str) {
-        if let Some(at) = self.pods.iter().position(|pod| pod.metadata.uid == uid) {
-            let pod = self.pods.swap_remove(at);
-            self.count(&pod, -1);
-        }
+        let Some(at) = self.pods.iter().position(|pod| pod.metadata.uid == uid) else { return };
+        let mut others = std::mem::take(&mut self.pods);
+        others.swap_remove(at);
+        let pods = Vec::with_capacity(others.len() + 1);
+        *self = Self { pods, generation: self.generation, ..Self::new(Arc::clone(&self.node)) };
+        others.into_iter().for_each(|pod| self.add(pod));
     }
 
     /// Name of the node.

@@ -82,6 +82,21 @@ fn control_plane() -> Value {
 }
 
 #[test]
+fn pods_that_ask_for_exabytes_fill_their_node_until_they_are_gone() {
+    let asking = |name: &str, memory: &str| pod(name, json!({"memory": memory}), json!({}));
+    let mut all = plain(&["a"]);
+    for (name, memory) in [("usual", "3Gi"), ("huge", "7Ei"), ("vast", "7Ei")] {
+        all.place(asking(name, memory), "a");
+    }
+    for gone in ["huge", "vast"] {
+        assert!(outcome(&all, &asking("p", "1Gi")).contains("1 Insufficient memory"), "{gone} is there");
+        all.displace(gone);
+    }
+    assert_eq!(outcome(&all, &asking("p", "1Gi")), "a");
+    assert!(outcome(&all, &asking("p", "2Gi")).contains("1 Insufficient memory"));
+}
+
+#[test]
 fn a_pod_that_fits_nowhere_is_told_so_in_kubernetes_words() {
     let all = cluster([
         node("a", json!({}), json!({})),

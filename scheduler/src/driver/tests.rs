@@ -157,6 +157,10 @@ async fn nobody_adds_nodes_for_a_pod_whose_devices_are_described_by_mistake() {
     cancel.cancel();
 }
 
+fn with_a_new_volume() -> Plan {
+    Plan { bind: Vec::new(), provision: vec![Arc::new(json!({"metadata": {"name": "c"}}).into())] }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pod_does_not_go_where_the_volume_made_for_it_cannot_come() {
     let zone = |name: &str| json!({"key": ZONE, "operator": "In", "values": [name]});
@@ -169,8 +173,7 @@ async fn a_pod_does_not_go_where_the_volume_made_for_it_cannot_come() {
                 "volumeName": "v", "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [zone(made_in)]}]}},
             },
         }));
-        let plan = Plan { bind: Vec::new(), provision: vec![Arc::default()] };
-        let result = bind::volumes(&client, "n", &plan).await;
+        let result = bind::volumes(&client, "n", &with_a_new_volume()).await;
         assert_eq!(result.err().map(|error| error.to_string()).as_deref(), wanted);
     }
 }
@@ -183,7 +186,7 @@ async fn told_without_a_volume(api: &Echo, client: Client) -> Value {
         client,
         pod: pod("p", json!({}), json!({})),
         node: "a".to_owned(),
-        volumes: Plan { bind: Vec::new(), provision: vec![Arc::default()] },
+        volumes: with_a_new_volume(),
         devices: Devices::default(),
         turns: Arc::new(Semaphore::new(1)),
         claims: Arc::default(),

@@ -50,13 +50,14 @@ impl Requests {
             || self.others.iter().any(|(name, amount)| *amount > other.other(name))
     }
 
-    /// Adds, or with `sign` -1 takes away.
-    pub fn add(&mut self, other: &Self, sign: i64) {
-        self.milli_cpu += sign * other.milli_cpu;
-        self.memory += sign * other.memory;
-        self.ephemeral_storage += sign * other.ephemeral_storage;
+    /// Adds. A pod that names its node may ask for any amount: sums end at the most that can be said.
+    pub fn add(&mut self, other: &Self) {
+        self.milli_cpu = self.milli_cpu.saturating_add(other.milli_cpu);
+        self.memory = self.memory.saturating_add(other.memory);
+        self.ephemeral_storage = self.ephemeral_storage.saturating_add(other.ephemeral_storage);
         for (name, amount) in &other.others {
-            *self.others.entry(name.clone()).or_default() += sign * amount;
+            let sum = self.others.entry(name.clone()).or_default();
+            *sum = sum.saturating_add(*amount);
         }
     }
 }

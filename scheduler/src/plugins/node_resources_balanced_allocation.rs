@@ -21,7 +21,7 @@ pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
         let deviation = (part(cpu, all.milli_cpu) - part(memory, all.memory)).abs() / 2.0;
         ((1.0 - deviation) * SCORE_MAX as f64) as i64
     };
-    let after = balance(taken.milli_cpu + wanted.milli_cpu, taken.memory + wanted.memory);
+    let after = balance(taken.milli_cpu.saturating_add(wanted.milli_cpu), taken.memory.saturating_add(wanted.memory));
     let before = balance(taken.milli_cpu, taken.memory);
     SCORE_MAX / 2 + (SCORE_MAX / 2 + after - before) / 2
 }

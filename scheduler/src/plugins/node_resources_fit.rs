@@ -43,8 +43,8 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> 
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let all = &info.node.status.allocatable.amounts;
     let free = |wanted: i64, taken: i64, all: i64| {
-        let after = wanted + taken;
-        (all > 0).then(|| if after > all { 0 } else { (all - after) * SCORE_MAX / all })
+        let after = wanted.saturating_add(taken);
+        (all > 0).then(|| if after > all { 0 } else { (all - after).saturating_mul(SCORE_MAX) / all })
     };
     let (cpu, memory) = pod.spec.score_requests;
     let parts = [free(cpu, info.scored.0, all.milli_cpu), free(memory, info.scored.1, all.memory)];

@@ -9,6 +9,9 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
+/// A pod that ends has so much time for its hooks and its order, however little it asks for.
+const GRACE_MIN: Duration = Duration::from_secs(1);
+
 /// A container to end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stop {
@@ -46,7 +49,7 @@ pub fn all(pod: &Pod, observed: &Observed, grace: Duration) -> Vec<Stop> {
         let own = sidecar(container);
         let is_before = |other: &&&Container| own.is_some() && (is_main(other) || sidecar(other) > own);
         let after = running.iter().filter(is_before).map(|other| other.id.clone()).collect();
-        Stop { after, ..Stop::of(container, grace) }
+        Stop { after, ..Stop::of(container, grace.max(GRACE_MIN)) }
     };
     running.iter().map(one).collect()
 }

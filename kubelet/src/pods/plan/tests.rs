@@ -282,6 +282,13 @@ fn a_deleted_pod_goes_step_by_step() {
 }
 
 #[test]
+fn a_pod_that_is_deleted_at_once_has_a_second_for_its_hooks() {
+    let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0}}));
+    let observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
+    assert_eq!(decide(&pod, &observed, &Memory::default()).actions, [Action::Stop(stop("a", 1))]);
+}
+
+#[test]
 fn sidecars_hear_of_the_end_with_the_others_and_go_last() {
     let sidecar = |name: &str| json!({"name": name, "restartPolicy": "Always"});
     let pod = pod(json!({

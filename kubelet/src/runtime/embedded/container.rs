@@ -250,11 +250,9 @@ impl Embedded {
         if self.shared.state.is_over(id) {
             return Ok(());
         }
-        if !grace.is_zero() {
-            self.signal(&record, record.stop_signal).await;
-            if tokio::time::timeout(grace, self.wait_for_end(id)).await.is_ok() {
-                return Ok(());
-            }
+        self.signal(&record, record.stop_signal).await;
+        if tokio::time::timeout(grace, self.wait_for_end(id)).await.is_ok() {
+            return Ok(());
         }
         self.signal(&record, nix::libc::SIGKILL).await;
         if tokio::time::timeout(KILL_DEADLINE, self.wait_for_end(id)).await.is_err() {

@@ -26,6 +26,8 @@ use crate::runtime::{ExecSession, RuntimeError};
 
 /// Messages that wait for a slow side.
 const MESSAGES_MAX: usize = 16;
+/// Bytes in each of them.
+const PIECE_BYTES: usize = 32 * 1024;
 /// How long a client may go on talking after the last word to it. All of that is read and thrown away: a connection that is
 /// closed with something unread in it is torn, and the last words may be lost.
 const LINGER: Duration = Duration::from_secs(10);
@@ -119,6 +121,17 @@ pub fn answer(wanted: Wanted, mut request: Request<RequestBody>, begin: Begin) -
 
 /// A connection that was taken over.
 type Connection = TokioIo<Upgraded>;
+
+/// Queues what a client has sent; false once nobody listens. Queues count messages, and a client's may be of many megabytes
+/// or lie in a buffer that is: what waits are small copies.
+async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T) -> bool {
+    for piece in contents.chunks(PIECE_BYTES) {
+        if to.send(message(Bytes::copy_from_slice(piece))).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
 
 /// The protocols that a client offers in a header.
 fn offered(headers: &HeaderMap, name: impl header::AsHeaderName) -> Vec<String> {

@@ -12,6 +12,7 @@ use tokio_tungstenite::{
 use super::{
     Connection, MESSAGES_MAX,
     port_forward::{Output, Target},
+    queue,
     websocket::{Protocol, closing},
 };
 
@@ -36,7 +37,7 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
     let (mut sink, mut source) = WebSocketStream::from_raw_socket(connection, Role::Server, None).await.split();
     let (said, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
-    let (inputs, contents): (Vec<_>, Vec<_>) = ports.iter().map(|_| mpsc::channel(MESSAGES_MAX)).unzip();
+    let (inputs, contents): (Vec<_>, Vec<_>) = ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
     let incoming = async {
         while let Some(Ok(message)) = source.next().await {
             if matches!(message, Message::Close(_)) {
@@ -45,7 +46,7 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
             let Some((channel, piece)) = protocol.read(message).filter(|(channel, _)| channel % 2 == 0) else { continue };
             if let Some(input) = inputs.get(usize::from(channel / 2)) {
                 // The pod may have closed its end.
-                let _: Result<(), mpsc::error::SendError<Bytes>> = input.send(piece).await;
+                queue(&piece, input, std::convert::identity).await;
             }
         }
     };

@@ -15,7 +15,7 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use super::{STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
+use super::{PIECE_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
 use crate::{
     runtime::Runtime,
     server::{Body, Query, text},
@@ -23,8 +23,6 @@ use crate::{
 
 const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
-/// Bytes that are read at once.
-const PIECE_BYTES: usize = 32 * 1024;
 /// Pairs of which one stream has come.
 const PENDING_MAX: usize = 256;
 /// How long a pod may answer a client that has said everything. kubectl cannot tell any more then that nobody reads the answer;

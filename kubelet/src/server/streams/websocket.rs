@@ -22,7 +22,7 @@ use tokio_tungstenite::{
     },
 };
 
-use super::{Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, Wanted};
+use super::{Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, Wanted, queue};
 
 const INPUT: u8 = 0;
 const OUTPUT: u8 = 1;
@@ -166,10 +166,12 @@ where
                 if matches!(message, Message::Close(_)) {
                     return;
                 }
-                if let Some(incoming) = protocol.incoming(message) {
-                    // The session may have ended.
-                    let _ = sender.send(incoming).await;
-                }
+                // The session may have ended.
+                let _ = match protocol.incoming(message) {
+                    Some(Incoming::Input(contents)) => queue(&contents, &sender, Incoming::Input).await,
+                    Some(other) => sender.send(other).await.is_ok(),
+                    None => continue,
+                };
             }
         };
         let linger = async {
@@ -255,6 +257,25 @@ mod tests {
         }
         assert_eq!(client.next().await.unwrap().unwrap().into_data()[0], RESULT);
         assert!(matches!(client.next().await.unwrap().unwrap(), Message::Close(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_whose_input_nobody_reads_has_to_wait() {
+        let (near, far) = tokio::io::duplex(64 * 1024);
+        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
+        let mut remote = connect(near, PROTOCOLS[0], Wanted::default()).await;
+        let flood = async {
+            for _ in 0..4 {
+                client.send(Message::binary(vec![INPUT; 1 + (1 << 20)])).await.unwrap();
+            }
+        };
+        assert!(tokio::time::timeout(LINGER, flood).await.is_err(), "all of it was taken");
+        let mut heard = 0;
+        while heard < 1 << 20 {
+            let Some(Incoming::Input(piece)) = remote.incoming.recv().await else { panic!("input is lost") };
+            heard += piece.len();
+        }
+        assert_eq!(heard, 1 << 20);
     }
 
     fn chosen(offer: &str) -> Result<&'static str, String> {

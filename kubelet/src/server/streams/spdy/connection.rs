@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::{
-    super::LINGER,
+    super::{LINGER, queue},
     frame::{self, Frame},
     headers::{Headers, Reader, Writer},
 };
@@ -88,6 +88,8 @@ where
             // Nobody listens any more; what is under way goes on by its senders until they are dropped.
             () = closed.closed() => {}
         }
+        // Sessions end when no further stream can come, and the writer only after them.
+        drop(closed);
         let linger = async {
             // It does not fail, and nobody ends it.
             let _ = writing.await;
@@ -150,8 +152,7 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
             }
             Frame::Data { id, fin, contents } => {
                 if let Some(stream) = streams.get(&id)
-                    && !contents.is_empty()
-                    && stream.send(contents).await.is_err()
+                    && !queue(&contents, stream, std::convert::identity).await
                 {
                     streams.remove(&id);
                 }
@@ -195,6 +196,18 @@ mod tests {
         frame::encode(&Frame::Reset { id: 1, status: 5 }, &mut out);
         far.write_all(&out).await.unwrap();
         assert_eq!(streams.recv().await.unwrap().reset.await, Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_that_makes_no_sense_ends_the_session() {
+        let (near, mut far) = tokio::io::duplex(4096);
+        let (mut streams, mut out) = (serve(near), BytesMut::new());
+        let block = Writer::default().write(&vec![("StreamType".into(), "stdout".into())]);
+        frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
+        out.extend_from_slice(&[0xff; 8]);
+        far.write_all(&out).await.unwrap();
+        let _served = streams.recv().await.unwrap();
+        assert!(matches!(tokio::time::timeout(10 * LINGER, streams.recv()).await, Ok(None)));
     }
 
     #[tokio::test]
