@@ -10,6 +10,7 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     decode,
+    field::FieldError,
     object::{Pointer, meta, set_condition, text},
     registry::{self, Resource},
     resources::POD_DISRUPTION_BUDGETS,
@@ -28,6 +29,8 @@ use crate::{
 };
 
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+/// The option of a deletion that asks nobody.
+const UNSAFELY: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 /// Evictions that a budget remembers until its controller has seen them.
 const DISRUPTED_MAX: usize = 2000;
 /// How often a pod is looked at that changes meanwhile.
@@ -52,6 +55,11 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
     check_namespace(&mut eviction, pods, &call.info.namespace)?;
+    if eviction["deleteOptions"][UNSAFELY] == true {
+        let detail = "can not be set for pod eviction, try after removing the option";
+        let error = FieldError::invalid(format!("deleteOptions.{UNSAFELY}"), &json!(true), detail);
+        return Err(Status::invalid("policy", "Eviction", name, &[error]));
+    }
     // Whatever the deletion does not take for a real one charges no budget and marks no pod.
     let asked = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
@@ -244,21 +252,10 @@ fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
 
 /// Says on the pod why it goes. What the deletion expects of the pod's version is that of this change from now on.
 async fn mark(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &mut Value) -> Result<(), Status> {
-    let condition = json!({
-        "type": "DisruptionTarget",
-        "status": "True",
-        "reason": "EvictionByEvictionAPI",
-        "message": "Eviction API: evicting",
-        "lastTransitionTime": meta::time(Timestamp::now()),
-    });
+    let now = Timestamp::now();
     let change = |mut pod: Value| {
         check_preconditions(&pod, options)?;
-        let mut conditions = pod.at("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
-        conditions.retain(|condition| condition["type"] != "DisruptionTarget");
-        let mut condition = condition.clone();
-        condition["observedGeneration"] = pod["metadata"]["generation"].clone();
-        conditions.push(condition);
-        pod["status"]["conditions"] = Value::Array(conditions);
+        set_condition(&mut pod, "DisruptionTarget", "True", "EvictionByEvictionAPI", "Eviction API: evicting", now);
         Ok(Outcome::Store(pod, Guard::default()))
     };
     let written = server.storage.change(pods, request.namespace, request.name, change).await?;

@@ -8,22 +8,19 @@ use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
-use http::{HeaderName, Request as HttpRequest, Response as HttpResponse, StatusCode, header};
-use http_body_util::BodyExt;
-use kontiki_api::status::Status as KubernetesError;
+use http::{HeaderName, Method, Request as HttpRequest, Response as HttpResponse, StatusCode, Uri, header};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use kontiki_api::{names, status::Status as KubernetesError};
 use kontiki_proto::{FILE_DESCRIPTOR_SET, kontiki::api::v1 as pb};
 use pb::resources_server::{Resources, ResourcesServer};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
 use serde_json::Value;
 use tonic::{Code, Request, Response, Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
-    audit::Notes,
-    auth::UserInfo,
-    handlers,
-    response::Body,
-    service::{ApiServer, Handle},
+    audit::Notes, auth::UserInfo, handlers, limits::BODY_DEADLINE, request::RequestInfo, response::Body, service::Handle,
 };
 
 /// Most bytes of one answer that is not streamed.
@@ -31,6 +28,10 @@ const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// Most bytes of one question: names, selectors and the token of a list's next page. It is read before anybody asks whether its user
 /// may put it.
 const QUESTION_BYTES_MAX: usize = 64 << 10;
+/// Most bytes of one event of a watch: an extension server may never end its line.
+const EVENT_BYTES_MAX: usize = 16 << 20;
+/// What is escaped in a part of a path.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 /// Type of the detail that holds Kubernetes' Status.
 const DETAIL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStatus";
 
@@ -44,10 +45,11 @@ struct Service {
     handle: Handle,
 }
 
-/// Whether a request is a gRPC call.
+/// Whether a request is a gRPC call of this server. One on a path of REST is for a pod, a Service or an extension server.
 pub fn is_grpc<B>(request: &HttpRequest<B>) -> bool {
     let media = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     media.is_some_and(|media| media.starts_with("application/grpc"))
+        && !["/api/", "/apis/"].iter().any(|root| request.uri().path().starts_with(root))
 }
 
 impl Grpc {
@@ -73,7 +75,9 @@ impl Grpc {
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         request.extensions_mut().insert::<Arc<UserInfo>>(user.into());
-        let answered = self.routes.clone().oneshot(request.map(tonic::body::Body::new)).await;
+        let in_time = |body: B| StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_DEADLINE)));
+        let request = request.map(in_time).map(tonic::body::Body::new);
+        let answered = self.routes.clone().oneshot(request).await;
         let response = answered.unwrap_or_else(|never| match never {});
         response.map(|body| body.map_err(Into::into).boxed_unsync())
     }
@@ -138,11 +142,28 @@ fn failure(body: &[u8]) -> Status {
     Status::with_details(code, status.message, details.encode_to_vec().into())
 }
 
-async fn path(server: &ApiServer, resource: Option<&pb::Resource>, name: &str) -> Result<String, Status> {
-    let resource = resource.ok_or_else(|| Status::invalid_argument("resource is required"))?;
-    let found = server.find(&resource.group, &resource.version, &resource.resource).await;
-    let found = found.map_err(|_| Status::not_found("the server could not find the requested resource"))?;
-    Ok(found.key.path(&resource.namespace, name))
+/// The path of objects, or of one, and of nothing else. Only who may ask for them learns whether there are any.
+fn path(resource: Option<&pb::Resource>, name: &str) -> Result<String, Status> {
+    let asked = resource.filter(|asked| !asked.version.is_empty() && !asked.resource.is_empty());
+    let asked = asked.ok_or_else(|| Status::invalid_argument("resource and its version are required"))?;
+    let root = if asked.group.is_empty() { "api" } else { "apis" };
+    let scope = if asked.namespace.is_empty() { "" } else { "namespaces" };
+    let parts =
+        [root, asked.group.as_str(), asked.version.as_str(), scope, asked.namespace.as_str(), asked.resource.as_str(), name];
+    let mut path = String::new();
+    for part in parts.into_iter().filter(|part| !part.is_empty()) {
+        if let Some(mistake) = names::path_segment(part).first() {
+            return Err(Status::invalid_argument(format!("{part:?} {mistake}")));
+        }
+        path.push('/');
+        path.extend(utf8_percent_encode(part, ESCAPED));
+    }
+    // Some words mean something else in a path: `watch` would make a stream of what is awaited as a whole.
+    let uri = path.parse::<Uri>().map_err(|error| Status::invalid_argument(error.to_string()))?;
+    if RequestInfo::parse(&Method::GET, &uri).resource != asked.resource {
+        return Err(Status::not_found("the server could not find the requested resource"));
+    }
+    Ok(path)
 }
 
 fn query<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> String {
@@ -186,7 +207,15 @@ impl Service {
 }
 
 async fn whole(response: HttpResponse<Body>) -> Result<Bytes, Status> {
-    Ok(response.into_body().collect().await.map_err(|error| Status::internal(error.to_string()))?.to_bytes())
+    let (mut body, mut all) = (response.into_body(), Vec::<u8>::new());
+    while let Some(frame) = body.frame().await {
+        let piece = frame.map_err(|error| Status::internal(error.to_string()))?.into_data().unwrap_or_default();
+        if all.len() + piece.len() > ANSWER_BYTES_MAX {
+            return Err(Status::resource_exhausted("the answer is too large: ask for it a page at a time"));
+        }
+        all.extend_from_slice(&piece);
+    }
+    Ok(Bytes::from(all))
 }
 
 /// The part of JSON that a field holds, as it stands.
@@ -213,7 +242,7 @@ impl Resources for Service {
         if asked.name.is_empty() {
             return Err(Status::invalid_argument("name is required"));
         }
-        let path = path(self.handle.server(), asked.resource.as_ref(), &asked.name).await?;
+        let path = path(asked.resource.as_ref(), &asked.name)?;
         let query = query([("resourceVersion", asked.resource_version.clone())]);
         let json = whole(self.ask(&request, &path, &query).await?).await?;
         Ok(Response::new(pb::Object { json }))
@@ -221,7 +250,7 @@ impl Resources for Service {
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListResponse>, Status> {
         let asked = request.get_ref();
-        let path = path(self.handle.server(), asked.resource.as_ref(), "").await?;
+        let path = path(asked.resource.as_ref(), "")?;
         let query = query([
             ("labelSelector", asked.label_selector.clone()),
             ("fieldSelector", asked.field_selector.clone()),
@@ -245,7 +274,7 @@ impl Resources for Service {
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let asked = request.get_ref();
-        let path = path(self.handle.server(), asked.resource.as_ref(), "").await?;
+        let path = path(asked.resource.as_ref(), "")?;
         let initial = asked.send_initial_events;
         let query = query([
             ("watch", flag(true)),
@@ -267,10 +296,15 @@ fn events(
     pieces: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
 ) -> impl Stream<Item = Result<pb::WatchEvent, Status>> + Send {
     let lines = futures::stream::try_unfold((pieces, Vec::<u8>::new()), async |(mut pieces, mut rest)| {
+        let mut searched: usize = 0;
         loop {
-            if let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = rest.drain(..=end).collect();
+            if let Some(end) = rest.iter().skip(searched).position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = rest.drain(..=searched + end).collect();
                 return Ok(Some((line, (pieces, rest))));
+            }
+            searched = rest.len();
+            if searched > EVENT_BYTES_MAX {
+                return Err(Status::resource_exhausted("an event is too large"));
             }
             match pieces.next().await {
                 Some(piece) => rest.extend_from_slice(&piece?),
@@ -355,5 +389,59 @@ mod tests {
         let details = pb::ErrorDetails::decode(error.details()).unwrap();
         let inner = pb::KubernetesStatus::decode(&details.details[0].value[..]).unwrap();
         assert_eq!(inner.json, body);
+    }
+
+    /// How a Get ends that finds nothing.
+    async fn refusal(service: &Service, user: UserInfo, resource: pb::Resource, name: &str) -> Code {
+        let mut request = Request::new(pb::GetRequest { resource: Some(resource), name: name.into(), ..Default::default() });
+        request.extensions_mut().insert(Arc::new(user));
+        service.get(request).await.unwrap_err().code()
+    }
+
+    #[tokio::test]
+    async fn a_name_leads_to_no_subresource_and_to_no_watch() {
+        let service = Service { handle: crate::testing::server().await };
+        let admin = UserInfo::apiserver;
+        assert_eq!(refusal(&service, admin(), namespaces(), "default/status").await, Code::InvalidArgument);
+        assert_eq!(refusal(&service, admin(), namespaces(), "default%2Fstatus").await, Code::InvalidArgument);
+        assert_eq!(refusal(&service, admin(), namespaces(), "?watch=true&").await, Code::NotFound);
+        let watches = pb::Resource { resource: "watch".into(), ..namespaces() };
+        assert_eq!(refusal(&service, admin(), watches, "namespaces").await, Code::NotFound);
+    }
+
+    #[tokio::test]
+    async fn who_may_not_ask_does_not_learn_which_resources_there_are() {
+        let service = Service { handle: crate::testing::server().await };
+        let unknown = pb::Resource { group: "example.com".into(), resource: "foos".into(), ..namespaces() };
+        assert_eq!(refusal(&service, UserInfo::anonymous(), unknown.clone(), "a").await, Code::PermissionDenied);
+        assert_eq!(refusal(&service, UserInfo::apiserver(), unknown, "a").await, Code::NotFound);
+    }
+
+    #[tokio::test]
+    async fn a_line_without_an_end_ends_the_watch() {
+        let pieces: Vec<Result<Bytes, Status>> = vec![Ok(Bytes::from(vec![b' '; 9 << 20])); 3];
+        let mut found = Box::pin(events(futures::stream::iter(pieces)));
+        assert_eq!(found.next().await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
+    }
+
+    fn call_of<B>(path: &str, body: B) -> HttpRequest<B> {
+        HttpRequest::post(path).header(header::CONTENT_TYPE, "application/grpc").body(body).unwrap()
+    }
+
+    #[test]
+    fn a_call_through_a_proxy_or_of_an_extension_server_is_not_ours() {
+        assert!(is_grpc(&call_of("/kontiki.api.v1.Resources/Get", ())));
+        assert!(!is_grpc(&call_of("/api/v1/namespaces/default/services/a/proxy/shop.Cart/Get", ())));
+        assert!(!is_grpc(&call_of("/apis/example.com/v1/carts", ())));
+    }
+
+    #[tokio::test]
+    async fn a_question_that_never_comes_is_not_awaited_for_ever() {
+        let grpc = Grpc::new(crate::testing::server().await);
+        tokio::time::pause();
+        let silence = futures::stream::pending::<Result<http_body::Frame<Bytes>, Status>>();
+        let request = call_of("/kontiki.api.v1.Resources/Get", http_body_util::StreamBody::new(silence));
+        let answer = tokio::time::timeout(crate::limits::BODY_DEADLINE * 2, grpc.call(UserInfo::anonymous(), request)).await;
+        assert_ne!(answer.unwrap().headers()["grpc-status"], "0");
     }
 }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use http::{HeaderValue, Response, header};
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{openapi, registry, status::Status};
 use serde_json::Value;
@@ -10,7 +11,7 @@ use serde_json::Value;
 use crate::{
     aggregation,
     documents::{Document, Name, Served, tagged},
-    response::Body,
+    response::{self, Body},
     service::{ApiServer, Call},
 };
 
@@ -18,12 +19,41 @@ const JSON: &str = "application/json";
 /// How long clients may keep a document whose hash they know.
 const KEPT: SignedDuration = SignedDuration::from_hours(365 * 24);
 
+/// The media types that a client names.
+fn accepted(call: &Call) -> impl Iterator<Item = &str> {
+    let lines = call.headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok());
+    let entries = lines.flat_map(|line| line.split(',')).map(|entry| entry.split(';').next().unwrap_or_default().trim());
+    entries.filter(|entry| !entry.is_empty())
+}
+
 /// Whether a client names the protobuf of the document before JSON.
 fn asks_for_protobuf(call: &Call) -> bool {
-    let lines = call.headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok());
-    let mut entries = lines.flat_map(|line| line.split(',')).map(|entry| entry.split(';').next().unwrap_or_default().trim());
     let known = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::ANSWER_MEDIA_TYPE];
-    entries.find(|entry| known.contains(entry) || *entry == "application/json").is_some_and(|entry| known.contains(&entry))
+    accepted(call).find(|entry| known.contains(entry) || *entry == JSON).is_some_and(|entry| known.contains(&entry))
+}
+
+fn takes_json(call: &Call) -> bool {
+    accepted(call).next().is_none() || accepted(call).any(|entry| matches!(entry, JSON | "application/*" | "*/*" | "*"))
+}
+
+/// An answer that has no document.
+fn bare(code: StatusCode) -> Response<Body> {
+    let mut answer = response::with_body(code, HeaderValue::from_static("text/plain"), response::full(Bytes::new()));
+    answer.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
+    answer
+}
+
+/// Answers with a document of version 3. Who names it by another hash is led to the one that it has now.
+fn current(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
+    let hash = call.info.parameter("hash");
+    if hash.is_empty() || hash == document.hash() {
+        return document.answer(call, JSON);
+    }
+    let mut answer = bare(StatusCode::MOVED_PERMANENTLY);
+    if let Ok(address) = HeaderValue::try_from(format!("/openapi/{}?hash={}", path.join("/"), document.hash())) {
+        answer.headers_mut().insert(header::LOCATION, address);
+    }
+    answer
 }
 
 /// Answers a path below `/openapi`.
@@ -40,13 +70,16 @@ pub async fn answer(server: &ApiServer, call: &Call, rest: &[&str]) -> Result<Re
             let document = server.documents.get(Name::OpenApiV2Protobuf, &served, make).await?;
             return Ok(document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
         }
+        ["v2"] | ["v3", _, ..] if !takes_json(call) => bare(StatusCode::NOT_ACCEPTABLE),
         ["v2"] => {
             let make = |served: &Served| whole(served).to_string().into_bytes();
             server.documents.get(Name::OpenApiV2, &served, make).await?.answer(call, JSON)
         }
         ["v3"] => tagged(call, JSON, index(server, &served).await?.to_string()),
-        ["v3", "api", version] => part(server, &served, named(&served, "", version)?).await?.answer(call, JSON),
-        ["v3", "apis", group, version] => part(server, &served, named(&served, group, version)?).await?.answer(call, JSON),
+        ["v3", "api", version] => current(call, rest, part(server, &served, named(&served, "", version)?).await?.as_ref()),
+        ["v3", "apis", group, version] => {
+            current(call, rest, part(server, &served, named(&served, group, version)?).await?.as_ref())
+        }
         _ => return Err(Status::no_such_path()),
     };
     keep_what_is_named(call, &mut answer);

@@ -37,6 +37,8 @@ pub struct Settings {
     pub root: Root,
     /// Whether clients that speak nothing newer than TLS 1.2 are refused.
     pub only_tls13: bool,
+    /// Names of the cipher suites that TLS 1.2 may have; none is all.
+    pub cipher_suites: Vec<String>,
     /// Where who shows nothing is let in, as `system:anonymous`.
     pub anonymous: Anonymous,
     /// Whether nodes may join with tokens that lie in Secrets of `kube-system`.
@@ -95,6 +97,7 @@ impl Default for Settings {
             external_address: String::new(),
             root: Root::default(),
             only_tls13: false,
+            cipher_suites: Vec::new(),
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
             plugins_on: Vec::new(),

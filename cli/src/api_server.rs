@@ -167,7 +167,8 @@ impl Plan {
         let own = ByName { usual: renewed(&self.certificate)?, others: named.collect::<Result<_>>()? };
         let proxies = self.front_proxy.as_ref().map(|(authority, ..)| authority.clone()).zip(front_proxy.clone());
         let authorities = AuthorityFiles { users: self.client_authority.clone(), front_proxy: proxies };
-        let tls = Followed::new(authorities, Serving { resolver: Arc::new(own), only_tls13: self.settings.only_tls13 })
+        let (only_tls13, cipher_suites) = (self.settings.only_tls13, self.settings.cipher_suites.clone());
+        let tls = Followed::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
             .context("TLS of the API server")?;
         let trust = Trust {
             client_authority: String::from_utf8(client_authority).context("authority of clients")?,

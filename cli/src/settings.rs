@@ -27,13 +27,19 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
         None => (arguments.get(at + 1).cloned().context("--config needs the name of a file")?, at + 2),
     };
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", Path::new(&path).display()))?;
-    let flags = flags(&text).with_context(|| format!("{}", Path::new(&path).display()))?;
+    let mut flags = flags(&text).with_context(|| format!("{}", Path::new(&path).display()))?;
+    // A list that is given twice grows, so the file's has to go.
+    flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
     let mut expanded: Vec<OsString> = arguments[..at].to_vec();
-    // The subcommand comes first; everything after it may be overridden.
+    // The subcommand comes first.
     let subcommand = expanded.len().min(2);
     expanded.splice(subcommand..subcommand, flags);
     expanded.extend_from_slice(&arguments[rest..]);
     Ok(expanded)
+}
+
+fn name_of(flag: &OsStr) -> &[u8] {
+    flag.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default()
 }
 
 fn flags(text: &str) -> Result<Vec<OsString>> {
@@ -78,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_flags_and_given_flags_come_after_them() {
+    fn keys_are_flags_and_given_flags_take_their_place() {
         let path = std::env::temp_dir().join(format!("kontiki-settings-{}.yaml", std::process::id()));
         std::fs::write(&path, "secure-port: 6443\nname: a\n").unwrap();
         let file = path.to_str().unwrap();
@@ -86,7 +92,7 @@ mod tests {
             let given = ["kontiki", "server"].map(str::to_owned).into_iter().chain(named);
             let given = given.chain(["--name", "b"].map(str::to_owned)).map(OsString::from).collect();
             let expanded = expand(given).unwrap();
-            assert_eq!(expanded, ["kontiki", "server", "--name=a", "--secure-port=6443", "--name", "b"].map(OsString::from));
+            assert_eq!(expanded, ["kontiki", "server", "--secure-port=6443", "--name", "b"].map(OsString::from));
         }
         std::fs::remove_file(&path).unwrap();
         assert!(expand(["kontiki", "server", "--config"].map(OsString::from).to_vec()).is_err());

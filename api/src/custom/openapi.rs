@@ -29,6 +29,8 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
         mut schema => {
             if v2 {
                 reduce(&mut schema);
+            } else {
+                spell_out(&mut schema);
             }
             embed(&mut schema, reference, v2);
             let name = |text: &str| json!({ "type": "string", "description": text });
@@ -42,11 +44,17 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     };
     let kind = json!({ "group": definition.group, "version": version.name, "kind": definition.names.kind });
     schema["x-kubernetes-group-version-kind"] = json!([kind]);
+    add_selectable_fields(served, &mut schema);
+    schema
+}
+
+/// Says by which fields a version's objects are selected: in their schema, and in that of their list.
+pub fn add_selectable_fields(served: &Served, schema: &mut Value) {
+    let version = served.version();
     if !version.selectable_fields.is_empty() {
         let fields = version.selectable_fields.iter().map(|(path, _)| json!({ "fieldPath": path }));
         schema["x-kubernetes-selectable-fields"] = fields.collect();
     }
-    schema
 }
 
 fn add_property(schema: &mut Value, name: &str, property: Value) {
@@ -71,7 +79,7 @@ fn below(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Value)) {
 /// Leaves out what version 2 does not have.
 fn reduce(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
-    for field in ["allOf", "anyOf", "oneOf", "not"] {
+    for field in ["allOf", "anyOf", "oneOf", "not", "default"] {
         map.remove(field);
     }
     if map.get("nullable") == Some(&json!(true)) {
@@ -88,6 +96,10 @@ fn reduce(schema: &mut Value) {
     if is("array") && !map.contains_key("items") || is("object") && preserves {
         map.remove("type");
     }
+    // kubectl takes a null for a field that is missing.
+    if map.get("additionalProperties").is_some_and(|values| values["nullable"] == true) {
+        map.remove("required");
+    }
     let nullable: Vec<String> = map
         .get("properties")
         .and_then(Value::as_object)
@@ -103,6 +115,25 @@ fn reduce(schema: &mut Value) {
         }
     }
     below(map, reduce);
+}
+
+/// Says "a number or a text" in OpenAPI's own words too, for tools that know nothing of Kubernetes.
+fn spell_out(schema: &mut Value) {
+    let Some(map) = schema.as_object_mut() else { return };
+    below(map, spell_out);
+    if map.get("x-kubernetes-int-or-string") != Some(&json!(true)) {
+        return;
+    }
+    let either = json!([{ "type": "integer" }, { "type": "string" }]);
+    if schema.get("anyOf") == Some(&either) || schema.pointer("/allOf/0/anyOf") == Some(&either) {
+        return;
+    }
+    if schema.get("anyOf").is_none() {
+        schema["anyOf"] = either;
+        return;
+    }
+    let others = schema["allOf"].as_array().cloned().unwrap_or_default();
+    schema["allOf"] = std::iter::once(json!({ "anyOf": either })).chain(others).collect();
 }
 
 /// Gives objects inside the object what every object has.
@@ -157,5 +188,28 @@ mod tests {
             json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"spec": {"type": "object"}}});
         assert_eq!(schema(&served(open), &reference, true).get("properties"), None);
         assert_eq!(type_name("stable.example.com", "v1", "Foo"), "com.example.stable.v1.Foo");
+    }
+
+    #[test]
+    fn version_2_has_no_defaults_and_demands_nothing_that_may_be_null() {
+        let raw = json!({"type": "object", "properties": {
+            "default": {"type": "integer", "default": 1},
+            "m": {"type": "object", "required": ["k"], "additionalProperties": {"type": "string", "nullable": true}}}});
+        let v2 = schema(&served(raw), &json!({"$ref": "m"}), true);
+        assert_eq!(v2["properties"]["default"], json!({"type": "integer"}));
+        assert_eq!(v2["properties"]["m"], json!({"type": "object", "additionalProperties": {}}));
+    }
+
+    #[test]
+    fn version_3_says_once_that_a_field_is_a_number_or_a_text() {
+        let either = json!([{"type": "integer"}, {"type": "string"}]);
+        let raw = json!({"type": "object", "properties": {
+            "bare": {"x-kubernetes-int-or-string": true},
+            "said": {"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": either}]},
+            "other": {"x-kubernetes-int-or-string": true, "anyOf": [{"minimum": 1}]}}});
+        let v3 = schema(&served(raw.clone()), &json!({"$ref": "m"}), false);
+        assert_eq!(v3["properties"]["bare"]["anyOf"], either);
+        assert_eq!(v3["properties"]["said"], raw["properties"]["said"]);
+        assert_eq!(v3["properties"]["other"]["allOf"], json!([{"anyOf": either}]));
     }
 }

@@ -146,18 +146,19 @@ fn trusted(stored: Value) -> Vec<Entry> {
 }
 
 /// Takes the entries with which a write begins out of what is written: the client's, if it may name some and sends good ones; else
-/// those of the live object. An empty list, or a list of one empty entry, takes all ownership away.
-pub fn take(live: &Value, new: &mut Value, may_name: bool) -> Vec<Entry> {
+/// those of the live object. An empty list, or a list of one empty entry, takes all ownership away. Also says whether they are
+/// the client's.
+pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool) {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
-        return one_each(trusted(sent));
+        return (one_each(trusted(sent)), false);
     }
-    match sent.as_array().map(Vec::as_slice).filter(|_| may_name) {
-        Some([]) => Vec::new(),
-        Some([only]) if *only == json!({}) => Vec::new(),
-        Some(sent) => sent.iter().map(Entry::decode).collect::<Result<_, _>>().map_or_else(|_| of_stored(live), one_each),
-        None => of_stored(live),
-    }
+    let named: Option<Vec<Entry>> = match sent.as_array().map(Vec::as_slice).filter(|_| may_name) {
+        Some([only]) if *only == json!({}) => Some(Vec::new()),
+        Some(sent) => sent.iter().map(|entry| Entry::decode(entry).ok()).collect(),
+        None => None,
+    };
+    named.map_or_else(|| (of_stored(live), false), |named| (one_each(named), true))
 }
 
 /// Puts back the owners of fields that an object had before somebody made them unreadable.

@@ -1,9 +1,15 @@
 //! Names of managers.
 
-use crate::field::FieldError;
+use serde_json::Value;
+
+use crate::{field::FieldError, object::meta};
 
 /// Longest name, in bytes.
 const LENGTH_MAX: usize = 128;
+/// Longest subresource of an entry, in bytes.
+const SUBRESOURCE_LENGTH_MAX: usize = 256;
+/// Mistakes in entries that are told: each wrong letter shows its whole name.
+const TOLD_MAX: usize = 100;
 
 /// The name that a request gives, or the program's name in its `User-Agent`.
 #[must_use]
@@ -25,15 +31,30 @@ pub fn default_manager(named: &str, user_agent: &str) -> String {
 /// Mistakes in a name that a request gives.
 #[must_use]
 pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+    // Its letters are not looked at: each wrong one would show all of it.
     if name.len() > LENGTH_MAX {
-        errors.push(FieldError::too_long(path, LENGTH_MAX));
+        return vec![FieldError::too_long(path, LENGTH_MAX)];
     }
+    let mut errors = Vec::new();
     for (position, letter) in name.char_indices().filter(|(_, letter)| !is_printable(*letter)) {
         let code = format!("U+{:04X}", u32::from(letter));
         errors.push(FieldError::invalid(path, &name.into(), format!("invalid character {code} (at position {position})")));
     }
     errors
+}
+
+/// Mistakes in the names that an object's entries have.
+pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
+    let entries = meta::get(object, "managedFields").and_then(Value::as_array).into_iter().flatten();
+    let mistakes = entries.enumerate().flat_map(|(index, entry)| {
+        let path = |field: &str| format!("metadata.managedFields[{index}].{field}");
+        let mut errors = validate_manager(entry["manager"].as_str().unwrap_or_default(), &path("manager"));
+        if entry["subresource"].as_str().is_some_and(|name| name.len() > SUBRESOURCE_LENGTH_MAX) {
+            errors.push(FieldError::too_long(path("subresource"), SUBRESOURCE_LENGTH_MAX));
+        }
+        errors
+    });
+    mistakes.take(TOLD_MAX).collect()
 }
 
 /// Letters, marks, numbers, punctuation, symbols and the space.

@@ -9,9 +9,10 @@ use super::{
     Owned, Versions,
     entries::{self, Entry, Operation},
     fields::FieldSet,
+    manager::validate_names,
     versions::{Comparisons, reconcile},
 };
-use crate::object::meta;
+use crate::{field::FieldError, object::meta};
 
 /// Who writes, and how.
 #[derive(Clone, Copy, Debug)]
@@ -59,18 +60,26 @@ pub(super) fn nobodys() -> &'static FieldSet {
     &NOBODYS
 }
 
-/// Sets `managedFields` of an object that is created. Fields below `ignored` belong to nobody.
-pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) {
-    let mut entries = entries::take(&Value::Null, new, true);
+/// Sets `managedFields` of an object that is created. Fields below `ignored` belong to nobody. Returns the mistakes in entries
+/// that the object has brought along.
+pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) -> Vec<FieldError> {
+    let (mut entries, are_sent) = entries::take(&Value::Null, new, true);
     let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(nobodys());
     // An object that was written elsewhere brings owners along: they keep what this write does not set.
     entries.iter_mut().for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
     entries.retain(|entry| !entry.fields.is_empty());
-    entries::set(new, entries::cap(give(entries, own, writer)));
+    finish(new, entries::cap(give(entries, own, writer)), are_sent)
+}
+
+/// Writes the entries. Only a client's can have mistakes, and only those count that are left.
+fn finish(new: &mut Value, entries: Vec<Entry>, are_sent: bool) -> Vec<FieldError> {
+    entries::set(new, entries);
+    if are_sent { validate_names(new) } else { Vec::new() }
 }
 
 /// Sets `managedFields` of an object that is to be changed from `live` to `new`, both in the writer's version. Fields below
-/// `ignored` stay as they are, and their owners with them, whatever `new` says of them.
+/// `ignored` stay as they are, and their owners with them, whatever `new` says of them. Returns the mistakes in entries that the
+/// writer has sent.
 pub fn update(
     owned: &Owned<'_>,
     versions: &dyn Versions,
@@ -78,23 +87,24 @@ pub fn update(
     new: &mut Value,
     ignored: &FieldSet,
     writer: &Writer<'_>,
-) {
+) -> Vec<FieldError> {
     let by_subresource = !writer.subresource.is_empty();
     let comparison = owned.compare(live, new).without(ignored);
     let is_same = comparison.is_within(nobodys());
     if is_same && (by_subresource || meta::get(new, "managedFields").is_none()) {
-        return meta::copy(new, live, "managedFields");
+        meta::copy(new, live, "managedFields");
+        return Vec::new();
     }
-    let mut entries = entries::take(live, new, !by_subresource);
+    let (mut entries, are_sent) = entries::take(live, new, !by_subresource);
     // An object whose owners were never written down begins to have some with its first apply.
     if is_same || entries.is_empty() {
-        return entries::set(new, entries);
+        return finish(new, entries, are_sent);
     }
     reconcile(versions, &mut entries);
     let own = comparison.clone().into_changed().difference(nobodys());
     let mut comparisons = Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
     take(&mut entries, &mut comparisons, None);
-    entries::set(new, entries::cap(give(entries, own, writer)));
+    finish(new, entries::cap(give(entries, own, writer)), are_sent)
 }
 
 /// Keeps the owners' times of a write that changed nothing else: it is no write.

@@ -262,7 +262,7 @@ fn list_schema(resource: &Resource, style: Style) -> Value {
     if style == Style::V3 {
         metadata["default"] = json!({});
     }
-    json!({
+    let mut list = json!({
         "type": "object",
         "description": format!("List of objects of kind {}.", key.kind),
         "required": ["items"],
@@ -273,5 +273,9 @@ fn list_schema(resource: &Resource, style: Style) -> Value {
             "items": { "type": "array", "items": item, "description": "The objects." },
         },
         "x-kubernetes-group-version-kind": [group_version_kind((key.group, key.version), &resource.list_kind())],
-    })
+    });
+    if let Some(served) = resource.strategy.custom() {
+        openapi::add_selectable_fields(&served, &mut list);
+    }
+    list
 }

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use super::{go, json::unprocessable};
+use super::{JsonPatchError, go, json::unprocessable};
 use crate::schema::{self, Field, Shape, Type};
 use crate::status::Status;
 
@@ -19,6 +19,8 @@ const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList";
+/// Values that may be merged into once more, all together: an item that a patch names again costs its whole size each time.
+const MERGED_AGAIN_MAX: usize = 1_000_000;
 
 /// Why a patch cannot be applied.
 #[derive(Debug)]
@@ -27,23 +29,54 @@ enum Refusal {
     Malformed(&'static str),
     /// The patch asks for something unsupported: 422, without saying what.
     Unsupported,
+    /// The patch names large items too often: 413.
+    TooMuch,
     /// Anything else: 500, as Kubernetes answers it.
     Other(String),
 }
 
 type Merged<T> = Result<T, Refusal>;
 
+/// What a patch has cost so far beyond its own length and the object's.
+#[derive(Default)]
+struct Work {
+    merged_again: usize,
+}
+
+impl Work {
+    /// Counts an item that the patch has named before.
+    fn merge_again(&mut self, item: &Value) -> Merged<()> {
+        self.merged_again += size(item);
+        if self.merged_again > MERGED_AGAIN_MAX { Err(Refusal::TooMuch) } else { Ok(()) }
+    }
+}
+
+/// How many values something is; a long text counts as several.
+fn size(value: &Value) -> usize {
+    const BYTES_A_VALUE: usize = 64;
+    1 + match value {
+        Value::Object(members) => members.iter().map(|(name, member)| name.len() / BYTES_A_VALUE + size(member)).sum::<usize>(),
+        Value::Array(items) => items.iter().map(size).sum::<usize>(),
+        Value::String(text) => text.len() / BYTES_A_VALUE,
+        _ => 0,
+    }
+}
+
 /// Applies a strategic merge patch to an object of a type.
 ///
 /// # Errors
-/// 400, 422 or 500 with the words of Kubernetes.
+/// 400, 422 or 500 with the words of Kubernetes; 413 for one that would keep everybody else waiting.
 pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Result<Value, Status> {
     let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
         return Err(Status::bad_request("invalid JSON document"));
     };
-    let merged = merge_map(object, patch, Schema::Type(type_)).map_err(|refusal| match refusal {
+    let merged = merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| match refusal {
         Refusal::Malformed(message) => Status::bad_request(message),
         Refusal::Unsupported => unprocessable(),
+        Refusal::TooMuch => {
+            let what = format!("size of the list items that a strategic merge patch repeats is {MERGED_AGAIN_MAX} values");
+            Status::from(JsonPatchError::TooMuch(what))
+        }
         Refusal::Other(message) => Status::failure(500, "", message),
     })?;
     Ok(Value::Object(merged))
@@ -110,7 +143,12 @@ impl Member {
     }
 }
 
-fn merge_map(mut original: Map<String, Value>, mut patch: Map<String, Value>, schema: Schema) -> Merged<Map<String, Value>> {
+fn merge_map(
+    mut original: Map<String, Value>,
+    mut patch: Map<String, Value>,
+    schema: Schema,
+    work: &mut Work,
+) -> Merged<Map<String, Value>> {
     if let Some(directive) = patch.get(DIRECTIVE) {
         return match directive.as_str() {
             Some("replace") => {
@@ -122,14 +160,14 @@ fn merge_map(mut original: Map<String, Value>, mut patch: Map<String, Value>, sc
         };
     }
     retain_keys(&mut original, &mut patch)?;
-    list::merge_ordered_lists(&mut original, &mut patch, schema)?;
+    list::merge_ordered_lists(&mut original, &mut patch, schema, work)?;
     for (key, value) in patch {
-        merge_member(&mut original, key, value, schema)?;
+        merge_member(&mut original, key, value, schema, work)?;
     }
     Ok(original)
 }
 
-fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, schema: Schema) -> Merged<()> {
+fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, schema: Schema, work: &mut Work) -> Merged<()> {
     let deleted_from = key.starts_with(DELETE_FROM_LIST);
     let key = if deleted_from {
         let name = key.strip_prefix(DELETE_FROM_LIST).and_then(|rest| rest.strip_prefix('/'));
@@ -147,7 +185,7 @@ fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, sc
             if member.replaces_map() {
                 *members = patch;
             } else {
-                *members = merge_map(std::mem::take(members), patch, Schema::of(member.shape))?;
+                *members = merge_map(std::mem::take(members), patch, Schema::of(member.shape), work)?;
             }
         }
         (Some(Value::Array(items)), Value::Array(patch)) => {
@@ -155,7 +193,7 @@ fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, sc
             *items = if deleted_from {
                 list::delete_from(std::mem::take(items), &patch)?
             } else if member.merges_list() {
-                list::merge_list(std::mem::take(items), patch, member)?
+                list::merge_list(std::mem::take(items), patch, member, work)?
             } else {
                 patch
             };

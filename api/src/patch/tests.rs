@@ -109,6 +109,17 @@ fn long_lists_merge_in_time_that_grows_with_them() {
     assert_eq!(merged["spec"]["containers"].as_array().map(Vec::len), Some(20_000));
 }
 
+#[test]
+fn patches_that_name_a_large_item_again_and_again_are_refused() {
+    let repeat = |arguments: usize| {
+        let server = pod(json!([{"name": "a", "args": vec!["x"; arguments]}]));
+        let items: Vec<Value> = (0..200).map(|number| json!({"name": "a", "image": number.to_string()})).collect();
+        patched(PatchType::Strategic, &server, &json!({"spec": {"containers": items}}))
+    };
+    assert_eq!(repeat(100).unwrap()["spec"]["containers"][0]["image"], "199");
+    assert_eq!(repeat(10_000).err().map(|status| status.code), Some(413));
+}
+
 /// What `kubectl apply` sends when a manifest changes from RollingUpdate to Recreate.
 #[test]
 fn retain_keys_clears_the_rest() {

@@ -150,7 +150,7 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &Choice<'_>) -
     ports::allocate(service, old, choice)?;
     let after = held(service);
     let take = after.difference(&before).map(|held| choice.claim(*held, service, &asked)).collect();
-    Ok(Guard { take, release: before.difference(&after).map(|held| held.key()).collect() })
+    Ok(Guard { take, release: before.difference(&after).map(|held| held.key()).collect(), seen: None })
 }
 
 /// The addresses that a Service has or asks for, and a free one for each further family.
@@ -176,7 +176,7 @@ fn addresses(service: &Value, before: &BTreeSet<Held>, choice: &Choice<'_>) -> R
 /// What a Service gives back when it goes.
 #[must_use]
 pub fn release(service: &Value) -> Guard {
-    Guard { take: Vec::new(), release: held(service).into_iter().map(Held::key).collect() }
+    Guard { release: held(service).into_iter().map(Held::key).collect(), ..Guard::default() }
 }
 
 #[cfg(test)]
@@ -242,7 +242,7 @@ mod tests {
         one["spec"]["ipFamilyPolicy"] = json!("SingleStack");
         complete(&mut one, Some(&two), &["IPv4", "IPv6"]).unwrap();
         let guard = allocate(&mut one, Some(&two), &choice(DUAL, &uids)).unwrap();
-        assert_eq!(guard, Guard { take: vec![], release: vec!["/registry/ipaddresses/fd00::101".to_owned()] });
+        assert_eq!(guard, Guard { release: vec!["/registry/ipaddresses/fd00::101".to_owned()], ..Guard::default() });
         let guard = allocate(&mut two, Some(&one), &choice(DUAL, &uids)).unwrap();
         assert_eq!(guard.take.len(), 1, "it is had again");
     }
@@ -254,7 +254,7 @@ mod tests {
         let mut new = old.clone();
         new["spec"]["type"] = json!("ClusterIP");
         let guard = allocate(&mut new, Some(&old), &choice("10.96.0.0/16", &uids)).unwrap();
-        assert_eq!(guard, Guard { take: vec![], release: vec![ports::key(30001)] });
+        assert_eq!(guard, Guard { release: vec![ports::key(30001)], ..Guard::default() });
         // An address of a network that the cluster has no longer is kept.
         assert!(allocate(&mut new, Some(&old), &choice("10.97.0.0/16", &uids)).is_ok());
     }

@@ -201,6 +201,8 @@ impl Plugin for CertificateSubjectRestriction {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+    use base64::{Engine, prelude::BASE64_STANDARD};
     use http::Method;
 
     use super::*;
@@ -242,5 +244,24 @@ mod tests {
         let mut object = json!({"spec": {"username": "root", "uid": "0", "extra": {"a": ["b"]}}});
         write_down(&UserInfo::authenticated("jane", ["dev"]), &mut object);
         assert_eq!(object["spec"], json!({"username": "jane", "groups": ["dev", "system:authenticated"]}));
+    }
+
+    #[tokio::test]
+    async fn an_approval_stores_no_metadata_that_an_update_may_not() {
+        const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let key = rcgen::KeyPair::generate().unwrap();
+        let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+        let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": "example.com/a", "usages": ["client auth"]});
+        let asked = json!({"metadata": {"name": "a"}, "spec": spec});
+        let (code, body) = testing::call(&handle, &user, Method::POST, REQUESTS, &asked).await;
+        assert_eq!(code, 201, "{body}");
+        let path = format!("{REQUESTS}/a/approval");
+        for (label, expected) in [("no label", 422), ("label", 200)] {
+            let status = json!({"conditions": [{"type": "Approved", "status": "True"}]});
+            let patch = json!({"metadata": {"labels": {"a": label}}, "status": status});
+            let (code, body) = testing::call(&handle, &user, Method::PATCH, &path, &patch).await;
+            assert_eq!(code, expected, "{body}");
+        }
     }
 }

@@ -31,11 +31,20 @@ impl Plugin for DeviceAdminAccess {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Create && (request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES))
+        match request.operation {
+            Operation::Create => request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES),
+            Operation::Update => request.is_part(&RESOURCE_CLAIMS, "status"),
+            _ => false,
+        }
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
-        let errors = asked(object);
+    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        let errors = match request.operation {
+            Operation::Create => asked(object),
+            // What was given stays, whatever has become of the namespace's label.
+            _ if given(old).is_empty() => given(object),
+            _ => Vec::new(),
+        };
         if errors.is_empty() {
             return Ok(());
         }
@@ -53,12 +62,19 @@ fn asked(object: &Value) -> Vec<FieldError> {
     let devices = object.at("/spec/devices").or_else(|| object.at("/spec/spec/devices"));
     let requests = devices.and_then(|devices| devices["requests"].as_array()).into_iter().flatten().enumerate();
     let wants = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
-    wants
-        .map(|(index, _)| {
-            let detail = "admin access to devices requires the `resource.kubernetes.io/admin-access: true` label on the containing namespace";
-            FieldError::forbidden(format!("spec.devices.requests[{index}].adminAccess"), detail)
-        })
-        .collect()
+    wants.map(|(index, _)| refusal(&format!("spec.devices.requests[{index}]"))).collect()
+}
+
+/// The same of the devices that a claim has got: drivers go by these, whatever was asked for.
+fn given(claim: &Value) -> Vec<FieldError> {
+    let results = claim.at("/status/allocation/devices/results").and_then(Value::as_array).into_iter().flatten().enumerate();
+    let has = results.filter(|(_, result)| result["adminAccess"] == true);
+    has.map(|(index, _)| refusal(&format!("status.allocation.devices.results[{index}]"))).collect()
+}
+
+fn refusal(path: &str) -> FieldError {
+    let detail = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
+    FieldError::forbidden(format!("{path}.adminAccess"), detail)
 }
 
 #[cfg(test)]
@@ -85,5 +101,28 @@ mod tests {
         let admins = json!({"metadata": {"name": "admins", "labels": {super::LABEL: "true"}}});
         testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &admins).await;
         assert_eq!(create("admins").await.0, StatusCode::CREATED);
+    }
+
+    #[tokio::test]
+    async fn an_allocation_gives_such_access_only_where_the_namespace_allows_it() {
+        const NAMESPACE: &str = "/api/v1/namespaces/default";
+        const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+        let (handle, user) = (testing::server().await, UserInfo::apiserver());
+        let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}});
+        let claim = json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
+        assert_eq!(testing::call(&handle, &user, Method::POST, CLAIMS, &claim).await.0, StatusCode::CREATED);
+        let result = json!({"request": "gpu", "driver": "gpu.example.com", "pool": "n", "device": "0", "adminAccess": true});
+        let allocated = json!({"status": {"allocation": {"devices": {"results": [result]}}}});
+        let reserved = json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "1"}]}});
+        let path = format!("{CLAIMS}/a/status");
+        let (_, refused) = testing::call(&handle, &user, Method::PATCH, &path, &allocated).await;
+        assert_eq!(refused["details"]["causes"][0]["field"], "status.allocation.devices.results[0].adminAccess", "{refused}");
+        for (label, patch) in [("true", allocated), ("false", reserved)] {
+            let labelled = json!({"metadata": {"labels": {super::LABEL: label}}});
+            assert_eq!(testing::call(&handle, &user, Method::PATCH, NAMESPACE, &labelled).await.0, StatusCode::OK);
+            handle.server().storage.catch_up().await.unwrap();
+            let (code, answer) = testing::call(&handle, &user, Method::PATCH, &path, &patch).await;
+            assert_eq!(code, StatusCode::OK, "{answer}");
+        }
     }
 }

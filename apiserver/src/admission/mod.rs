@@ -82,11 +82,12 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(parameters::ParameterGrants),
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),
-        Box::new(claim_status::ResourceClaimStatus),
         Box::new(MutatingAdmissionPolicy::default()),
         Box::new(MutatingAdmissionWebhook::default()),
         // After all who may change an object: none of them has a say in who has asked.
         Box::new(certificates::CertificateRequester),
+        // Rights are needed for what they have made of it.
+        Box::new(claim_status::ResourceClaimStatus),
         Box::new(ValidatingAdmissionPolicy::default()),
         Box::new(ValidatingAdmissionWebhook::default()),
         // Quota comes last, so that nothing is charged that somebody else refuses.

@@ -25,13 +25,13 @@ const ENDING: &str = "/registry/kontiki.io/ending-namespaces/";
 pub fn end(namespace: &Value) -> Guard {
     let key = format!("{ENDING}{}", meta::uid(namespace));
     let claim = Claim { key, value: meta::name(namespace).to_owned().into(), refusal: None };
-    Guard { take: vec![claim], release: Vec::new() }
+    Guard { take: vec![claim], ..Guard::default() }
 }
 
 /// What goes with a namespace.
 #[must_use]
 pub fn release(namespace: &Value) -> Guard {
-    Guard { take: Vec::new(), release: vec![format!("{ENDING}{}", meta::uid(namespace))] }
+    Guard { release: vec![format!("{ENDING}{}", meta::uid(namespace))], ..Guard::default() }
 }
 
 /// The plugin.

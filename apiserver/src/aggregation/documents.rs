@@ -108,7 +108,7 @@ fn of_legacy(document: &Value) -> Value {
     Value::Array(resources)
 }
 
-/// What belongs to a group version: its paths, and the definitions that they lead to.
+/// What belongs to a group version: its paths, the parameters that paths share, and the definitions that they lead to.
 fn part_of_v2(document: &Value, path: &str) -> Value {
     let prefix = format!("/{path}/");
     let paths = document["paths"].as_object().into_iter().flatten();
@@ -119,13 +119,14 @@ fn part_of_v2(document: &Value, path: &str) -> Value {
     let mut definitions = Map::new();
     let mut wanted = Vec::new();
     references(&Value::Object(own.clone()), &mut wanted);
+    references(&document["parameters"], &mut wanted);
     while let Some(name) = wanted.pop() {
         if let Some(definition) = document["definitions"].get(&name).filter(|_| !definitions.contains_key(&name)) {
             references(definition, &mut wanted);
             definitions.insert(name, definition.clone());
         }
     }
-    json!({ "paths": own, "definitions": definitions })
+    json!({ "paths": own, "parameters": document["parameters"], "definitions": definitions })
 }
 
 /// Names of definitions that a value leads to.
@@ -181,5 +182,15 @@ mod tests {
         let part = part_of_v2(&document, "apis/g/v1");
         assert_eq!(part["paths"].as_object().unwrap().len(), 1);
         assert_eq!(part["definitions"].as_object().unwrap().keys().collect::<Vec<_>>(), ["A", "B"]);
+    }
+
+    #[test]
+    fn a_part_of_openapi_has_the_parameters_that_its_paths_share() {
+        let document = json!({
+            "paths": { "/apis/g/v1/a": { "patch": { "parameters": [{ "$ref": "#/parameters/body-1" }] } } },
+            "parameters": { "body-1": { "in": "body", "schema": { "$ref": "#/definitions/Patch" } } },
+            "definitions": { "Patch": { "type": "object" } },
+        });
+        assert_eq!(part_of_v2(&document, "apis/g/v1"), document);
     }
 }

@@ -90,10 +90,21 @@ fn merge(own: &mut Value, part: &Value) {
     for (name, definition) in &definitions {
         let free = renamed.get(&format!("#/definitions/{name}")).and_then(Value::as_str);
         let free = free.and_then(|free| free.strip_prefix("#/definitions/")).unwrap_or(name);
-        own["definitions"][free] = rename(definition);
+        add(&mut own["definitions"][free], rename(definition));
+    }
+    // Their names hold a hash of what they say.
+    for (name, parameter) in part["parameters"].as_object().into_iter().flatten() {
+        add(&mut own["parameters"][name], rename(parameter));
     }
     for (path, item) in part["paths"].as_object().into_iter().flatten() {
         own["paths"][path] = rename(item);
+    }
+}
+
+/// What is there stays: the newcomer's copy may lead to other types of the same names.
+fn add(place: &mut Value, new: Value) {
+    if place.is_null() {
+        *place = new;
     }
 }
 
@@ -133,5 +144,14 @@ mod tests {
         assert_eq!(own["definitions"]["Meta_v2"]["other"], true);
         assert_eq!(own["definitions"]["Flunder"], json!({ "metadata": reference("Meta_v2"), "same": reference("Same") }));
         assert_eq!(own["paths"]["/apis/g/v1/"]["schema"], reference("Flunder"));
+    }
+
+    #[test]
+    fn another_server_brings_its_parameters_and_changes_no_type_that_is_there() {
+        let pod = json!({ "spec": { "$ref": "#/definitions/Spec" } });
+        let mut own = json!({ "paths": {}, "definitions": { "Pod": pod, "Spec": { "x": 1 } } });
+        let parameters = json!({ "pretty-1": { "name": "pretty", "in": "query" } });
+        merge(&mut own, &json!({ "parameters": parameters, "definitions": { "Pod": pod, "Spec": { "x": 2 } } }));
+        assert_eq!((&own["definitions"]["Pod"], &own["parameters"]), (&pod, &parameters));
     }
 }

@@ -35,8 +35,8 @@ const EXPIRATION_SECONDS_OF_PODS: i64 = 3607;
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Spec {
-    audiences: Option<Vec<String>>,
-    expiration_seconds: Option<i64>,
+    audiences: Vec<String>,
+    expiration_seconds: i64,
     bound_object_ref: Option<BoundObject>,
 }
 
@@ -47,6 +47,27 @@ struct BoundObject {
     kind: String,
     name: String,
     uid: String,
+}
+
+/// Fills in how long a token lives, where its client does not say.
+pub fn set_defaults(request: &mut Value) {
+    if !request["spec"].is_object() {
+        request["spec"] = json!({});
+    }
+    if request["spec"]["expirationSeconds"].is_null() {
+        request["spec"]["expirationSeconds"] = json!(EXPIRATION_SECONDS_DEFAULT);
+    }
+}
+
+/// Fills in all that a request leaves out: also whose token it is, and for whom.
+pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) {
+    set_defaults(request);
+    if meta::name(request).is_empty() {
+        meta::set(request, "name", name);
+    }
+    if request["spec"]["audiences"].as_array().is_none_or(Vec::is_empty) {
+        request["spec"]["audiences"] = json!(authenticator.audiences());
+    }
 }
 
 /// Gives a token no longer life than tokens may have; what its client is to be told of that.
@@ -65,11 +86,11 @@ pub async fn answer(
     mut request: Value,
     now: Timestamp,
 ) -> Result<(Value, String), Status> {
-    let spec = Option::<Spec>::deserialize(&request["spec"]).map_err(|error| Status::bad_request(error.to_string()))?;
-    let spec = spec.unwrap_or_default();
-    let seconds = spec.expiration_seconds.unwrap_or(EXPIRATION_SECONDS_DEFAULT);
+    complete(authenticator, name, &mut request);
+    let spec = Spec::deserialize(&request["spec"]).map_err(|error| Status::bad_request(error.to_string()))?;
+    let seconds = spec.expiration_seconds;
     let named = meta::name(&request);
-    if !named.is_empty() && named != name {
+    if named != name {
         let detail = "must match the service account name if specified";
         return Err(Status::invalid(GROUP, KIND, name, &[FieldError::invalid("metadata.name", &json!(named), detail)]));
     }
@@ -88,15 +109,14 @@ pub async fn answer(
     if let Some(object) = &spec.bound_object_ref {
         bind(authenticator, object, &mut bound).await?;
     }
-    let audiences = spec.audiences.filter(|list| !list.is_empty()).unwrap_or_else(|| authenticator.audiences().to_vec());
     let issued = now.as_second();
-    let is_for_api = audiences.iter().all(|audience| authenticator.audiences().contains(audience));
+    let is_for_api = spec.audiences.iter().all(|audience| authenticator.audiences().contains(audience));
     let is_of_pod = bound.pod.is_some() && seconds == EXPIRATION_SECONDS_OF_PODS && is_for_api;
     let extended = authenticator.extended_token_life().filter(|_| is_of_pod);
     let extended = extended.and_then(|life| i64::try_from(life.as_secs()).ok());
     bound.warnafter = extended.map(|_| issued + seconds);
     let claims = Claims {
-        aud: audiences.clone(),
+        aud: spec.audiences,
         exp: issued + extended.unwrap_or(seconds),
         iat: issued,
         iss: authenticator.issuer().to_owned(),
@@ -111,11 +131,6 @@ pub async fn answer(
     request["kind"] = json!(KIND);
     request["apiVersion"] = json!(format!("{GROUP}/v1"));
     request["metadata"] = json!({"name": name, "namespace": namespace, "uid": found, "creationTimestamp": format!("{now:.0}")});
-    if !request["spec"].is_object() {
-        request["spec"] = json!({});
-    }
-    request["spec"]["audiences"] = json!(audiences);
-    request["spec"]["expirationSeconds"] = json!(seconds);
     request["spec"]["boundObjectRef"] = request["spec"].get("boundObjectRef").cloned().unwrap_or_default();
     request["status"] = json!({"token": token, "expirationTimestamp": format!("{expires:.0}")});
     Ok((request, format!("JTI={}", claims.jti)))

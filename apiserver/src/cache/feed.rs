@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     news::{Followers, News},
-    object::{ReadError, decode_object},
+    object::decode_object,
     pages,
     resource::{ResourceCache, Update},
 };
@@ -134,15 +134,9 @@ impl Caches {
         }
         match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
             Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
-            Err(ReadError::Sealed(why)) => {
-                tracing::error!(key, why, "a stored object cannot be decrypted");
+            Err(why) => {
+                tracing::error!(key, why, "a stored object cannot be read");
                 Some((cache, Update::Unreadable(key, why)))
-            }
-            Err(ReadError::Malformed(error)) => {
-                tracing::error!(key, %error, "a stored object cannot be read");
-                // What was never shown is left out. What was must not seem deleted: its dependents would go with it.
-                let was_shown = cache.get(key).is_some();
-                was_shown.then(|| (cache, Update::Unreadable(key, error.to_string())))
             }
         }
     }
@@ -182,12 +176,9 @@ impl Caches {
                 self.encryption.unlock(&pair.value).await;
                 match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
                     Ok(object) => objects.push(object),
-                    Err(ReadError::Sealed(why)) => {
-                        tracing::error!(key, why, "a stored object cannot be decrypted");
+                    Err(why) => {
+                        tracing::error!(key, why, "a stored object cannot be read");
                         unreadable.insert(key.into(), why);
-                    }
-                    Err(ReadError::Malformed(error)) => {
-                        tracing::error!(key, %error, "a stored object cannot be read; it is left out");
                     }
                 }
             }

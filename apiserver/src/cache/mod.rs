@@ -22,7 +22,7 @@ mod versions;
 pub use feed::{Caches, start};
 pub use interest::Interest;
 pub use news::News;
-pub use object::{CachedObject, ReadError, decode_object};
+pub use object::{CachedObject, decode_object};
 pub use pages::Rest;
 pub use resource::{Change, Event, ResourceCache, Subscription, Window, WindowError};
 pub use snapshot::Snapshot;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_api::{
     custom::strategy::Served,
-    object::{Encoded, Header, ObjectError},
+    object::{Encoded, Header},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
@@ -171,29 +171,21 @@ impl CachedObject {
     }
 }
 
-/// Why a stored object cannot be shown.
-#[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    /// It is encrypted, and this server cannot decrypt it.
-    #[error("{0}")]
-    Sealed(String),
-    /// It is none.
-    #[error(transparent)]
-    Malformed(#[from] ObjectError),
-}
-
 /// Decodes stored bytes into what the cache holds.
+///
+/// # Errors
+/// Why they cannot be decrypted or decoded. The object must not seem gone for that: its dependents would go with it.
 pub fn decode_object(
     encryption: &Encryption,
     resource: &Resource,
     key: &str,
     stored: &Bytes,
     revision: i64,
-) -> Result<CachedObject, ReadError> {
-    let opened = encryption.open(resource, key, stored).map_err(ReadError::Sealed)?;
-    let encoded = Encoded::from_stored(&opened.value, revision)?;
+) -> Result<CachedObject, String> {
+    let opened = encryption.open(resource, key, stored)?;
+    let encoded = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
     let strategy = resource.strategy;
-    let (header, parts) = Header::decode(&encoded.line(), strategy.selected_parts())?;
+    let (header, parts) = Header::decode(&encoded.line(), strategy.selected_parts()).map_err(|error| error.to_string())?;
     let fields = strategy.selectable_fields().iter().map(|path| strategy.field_value(&parts, path).into_boxed_str()).collect();
     Ok(CachedObject::new(key.into(), resource.key.namespaced, encoded, header, fields))
 }

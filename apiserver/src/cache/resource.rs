@@ -66,7 +66,7 @@ impl Event {
 pub(super) enum Update<'a> {
     /// It has this object.
     Put(Arc<CachedObject>),
-    /// What it has cannot be decrypted, or no longer decoded, and why.
+    /// What it has cannot be decrypted or decoded, and why.
     Unreadable(&'a str, String),
     /// It is gone.
     Delete(&'a str),

@@ -241,6 +241,8 @@ async fn versions_tables_scale_status_and_discovery() {
     );
     let (_, body) = ask(&handle, Method::GET, "/openapi/v2", Value::Null).await;
     assert!(body["definitions"]["com.example.v1beta1.Foo"]["properties"]["metadata"].is_object());
+    let selectable = &body["definitions"]["com.example.v1.FooList"]["x-kubernetes-selectable-fields"];
+    assert_eq!(*selectable, json!([{"fieldPath": "spec.color"}]));
 }
 
 #[tokio::test]

@@ -137,3 +137,21 @@ async fn a_document_is_finished_for_the_next_while_others_are_served() {
     drop(go_on);
     assert_eq!(get(&handle, "/openapi/v2", &[]).await.body, "first");
 }
+
+#[tokio::test]
+async fn who_names_a_document_by_an_old_hash_is_led_to_the_new_one() {
+    let handle = server().await;
+    let moved = get(&handle, "/openapi/v3/apis/policy/v1?hash=0", &[]).await;
+    assert_eq!(moved.code, StatusCode::MOVED_PERMANENTLY);
+    let found = get(&handle, moved.headers[header::LOCATION].to_str().unwrap(), &[]).await;
+    assert_eq!(found.code, StatusCode::OK);
+    assert_eq!(found.headers[header::CACHE_CONTROL], "public, immutable");
+}
+
+#[tokio::test]
+async fn who_takes_no_form_of_a_document_gets_none() {
+    let (handle, part) = (server().await, "/openapi/v3/apis/policy/v1");
+    for (path, media, code) in [("/openapi/v2", "text/html", 406), (part, "text/html", 406), (part, "a/b, */*;q=0.8", 200)] {
+        assert_eq!(get(&handle, path, &[("accept", media)]).await.code, code, "{path} {media}");
+    }
+}

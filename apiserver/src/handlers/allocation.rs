@@ -16,8 +16,9 @@ use serde_json::Value;
 
 use crate::{
     addresses::{self, Choice, NODE_PORTS_PREFIX, Refusal, ServiceNetwork},
+    admission::Request,
     service::ApiServer,
-    storage::{Guard, keys, store_failure},
+    storage::{Guard, Seen, keys, store_failure},
 };
 
 /// How often another choice is made.
@@ -34,6 +35,7 @@ pub fn complete(server: &ApiServer, service: &mut Value, old: Option<&Value>) ->
 /// What one write of a Service chooses.
 pub struct Allocation<'a> {
     server: &'a ApiServer,
+    is_dry_run: bool,
     random: u64,
     /// Of the addresses' objects; made when a Service needs them.
     uids: LazyLock<[String; 2]>,
@@ -44,9 +46,10 @@ pub struct Allocation<'a> {
 
 impl<'a> Allocation<'a> {
     /// Nothing is chosen yet.
-    pub fn new(server: &'a ApiServer) -> Self {
+    pub fn new(server: &'a ApiServer, is_dry_run: bool) -> Self {
         Self {
             server,
+            is_dry_run,
             random: rand::random(),
             uids: LazyLock::new(|| std::array::from_fn(|_| uuid::Uuid::new_v4().to_string())),
             ports: BTreeSet::new(),
@@ -58,17 +61,25 @@ impl<'a> Allocation<'a> {
     /// this server has not heard yet.
     pub async fn guard(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
         let asked = service.clone();
-        if let Ok(guard) = self.choose(service, old) {
+        // The write itself finds out whether a few keys are free.
+        if let Ok(guard) = self.choose(service, old, &self.ports)
+            && guard.take.len() <= if self.is_dry_run { 0 } else { Guard::UNSEEN_MAX }
+        {
             return Ok(guard);
         }
         self.server.storage.catch_up().await?;
+        let (ports, seen) = self.look().await?;
         *service = asked;
-        self.choose(service, old)
+        let guard = self.choose(service, old, &ports)?;
+        let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
+        let refusals: Vec<Refusal> = taken.filter_map(|claim| claim.refusal.clone()).collect();
+        if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(told(meta::name(service), refusals)) }
     }
 
-    fn choose(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
+    /// `ports` are the keys of those that are known to be taken.
+    fn choose(&self, service: &mut Value, old: Option<&Value>, ports: &BTreeSet<String>) -> Result<Guard, Status> {
         let known = registry::of(&IP_ADDRESSES).and_then(|resource| self.server.storage.caches.of(resource));
-        let taken = |key: &str| self.ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some());
+        let taken = |key: &str| ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some());
         let cidrs = registry::of(&SERVICE_CIDRS).and_then(|resource| self.server.storage.caches.of(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
         let (added, closed) = addresses::declared(cidrs.values().map(|object| object.encoded.value()));
@@ -99,16 +110,52 @@ impl<'a> Allocation<'a> {
             return Err(Status::internal_error(format!("failed to allocate a serviceIP for Service {name:?}: range is full")));
         }
         self.random = rand::random();
+        (self.ports, _) = self.look().await?;
+        Ok(())
+    }
+
+    /// The keys of all ports that are taken now.
+    async fn look(&self) -> Result<(BTreeSet<String>, Seen), Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(NODE_PORTS_PREFIX.as_bytes()),
             range_end: keys::range_end(NODE_PORTS_PREFIX),
             keys_only: true,
-            serializable: true,
             ..pb::RangeRequest::default()
         };
         let found = self.server.storage.kv.range(request).await.map_err(|error| store_failure(&error))?;
-        self.ports = found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect();
-        Ok(())
+        let seen = Seen { prefix: NODE_PORTS_PREFIX, revision: found.header.map_or(0, |header| header.revision) };
+        Ok((found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect(), seen))
+    }
+}
+
+/// What a new object is given; nothing, unless it is a Service.
+#[derive(Default)]
+pub struct Given<'a> {
+    /// The keys that its creation takes.
+    pub guard: Guard,
+    /// Who chose them, and the Service as it was before.
+    chosen: Option<(Allocation<'a>, Value)>,
+}
+
+impl<'a> Given<'a> {
+    /// Fills in what a new object lacks.
+    pub async fn to(object: &mut Value, server: &'a ApiServer, request: &Request<'_>) -> Result<Self, Status> {
+        if request.resource.key != SERVICES {
+            return Ok(Self::default());
+        }
+        let (allocation, asked) = (Allocation::new(server, request.dry_run), object.clone());
+        Ok(Self { guard: Box::pin(allocation.guard(object, None)).await?, chosen: Some((allocation, asked)) })
+    }
+
+    /// The object with another choice, after somebody else was faster. Errors are those of [`Allocation::lost`].
+    pub async fn again(&mut self, refusals: Vec<Refusal>) -> Result<Value, Status> {
+        let Some((allocation, asked)) = &mut self.chosen else {
+            return Err(Status::internal_error("a key was taken that nobody has asked for"));
+        };
+        allocation.lost(meta::name(asked), refusals).await?;
+        let mut service = asked.clone();
+        self.guard = allocation.guard(&mut service, None).await?;
+        Ok(service)
     }
 }
 

@@ -52,9 +52,10 @@ impl Change<'_> {
         }
         object::before_update(&mut new, old);
         // What admission adds is nobody's.
-        if let Owners::Written(manager) = self.owners {
-            ownership::updated(self.resource, self.part, old, &mut new, manager, Timestamp::now());
-        }
+        let mut errors = match self.owners {
+            Owners::Written(manager) => ownership::updated(self.resource, self.part, old, &mut new, manager, Timestamp::now()),
+            Owners::Applied => Vec::new(),
+        };
         let admission = &self.server.admission;
         admission.mutate(self.server, self.request, &mut new, old).await?;
         dedup_owners(&mut new, true).into_iter().for_each(|warning| self.request.warn(warning));
@@ -63,7 +64,7 @@ impl Change<'_> {
             allocation::complete(self.server, &mut new, Some(old))?;
         }
         let owners = meta::remove(&mut new, "managedFields");
-        let mut errors = self.prepare(&mut new, old);
+        errors.extend(self.prepare(&mut new, old));
         match owners {
             Some(owners) => meta::set(&mut new, "managedFields", owners),
             None => drop(meta::remove(&mut new, "managedFields")),
@@ -77,15 +78,14 @@ impl Change<'_> {
             strategy.warnings(&new, Some(old)).into_iter().for_each(|warning| self.request.warn(warning));
         }
         managed::keep_times(old, &mut new);
+        let is_last = meta::is_deleting(&new) && is_finished(self.resource, &new);
+        let guard = match (is_last, has_addresses) {
+            (true, _) => released(self.resource, old),
+            (false, true) => Box::pin(allocation.guard(&mut new, Some(old))).await?,
+            (false, false) => Guard::default(),
+        };
         admission.validate(self.server, self.request, &new, old).await?;
-        if meta::is_deleting(&new) && is_finished(self.resource, &new) {
-            return Ok(Decided { object: new, guard: released(self.resource, old), is_last: true });
-        }
-        let mut guard = Guard::default();
-        if has_addresses {
-            guard = allocation.guard(&mut new, Some(old)).await?;
-        }
-        Ok(Decided { object: new, guard, is_last: false })
+        Ok(Decided { object: new, guard, is_last })
     }
 
     fn check_preconditions(&self, new: &Value, old: &Value) -> Result<(), Status> {
@@ -144,11 +144,10 @@ impl Change<'_> {
                 if strategy.has_generation() {
                     object::count_generation(new, old, strategy.counted_metadata());
                 }
-                let mut errors = strategy.validate_part_update(name, new, old);
-                if sent != meta::uid(old) {
-                    // An object that is gone was meant, whose name this one has.
-                    errors.insert(0, FieldError::invalid("metadata.uid", &json!(sent), "field is immutable"));
-                }
+                // An object that is gone may have been meant, whose name this one has.
+                meta::set(new, "uid", sent);
+                let mut errors = object::validate_object_meta_update(new, old, strategy);
+                errors.extend(strategy.validate_part_update(name, new, old));
                 errors
             }
         }

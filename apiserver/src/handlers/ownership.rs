@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use kontiki_api::{
     custom::field_versions::Defined,
+    field::FieldError,
     managed::{self, FieldSet, Owned, Writer},
     object::meta,
     registry::{Resource, versions::BuiltIn},
@@ -12,39 +13,46 @@ use serde_json::Value;
 
 use super::write::Part;
 
-/// Notes who owns the fields of an object that is created, as it was asked for and defaulted.
-pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) {
+/// Notes who owns the fields of an object that is created, as it was asked for and defaulted. Returns what is wrong with owners
+/// that it has brought along.
+pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now };
     let ignored = ignored(resource, Part::Main).union(&awaited(resource, object));
     if let Some(served) = resource.strategy.custom() {
-        served.owned(|owned| managed::created(owned, object, &ignored, &writer));
+        served.owned(|owned| managed::created(owned, object, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
-        in_written_version(resource, object, |object| managed::created(&Owned::of(type_), object, &ignored, &writer));
+        in_written_version(resource, object, |object| managed::created(&Owned::of(type_), object, &ignored, &writer))
+    } else {
+        Vec::new()
     }
 }
 
 /// Notes owners in an object as the resource serves it, which is where the writer has written; it is stored with them.
-fn in_written_version(resource: &Resource, object: &mut Value, note: impl FnOnce(&mut Value)) {
+fn in_written_version<R>(resource: &Resource, object: &mut Value, note: impl FnOnce(&mut Value) -> R) -> R {
     if resource.conversion.is_none() {
         return note(object);
     }
     let mut served = resource.to_served(object.clone());
-    note(&mut served);
+    let noted = note(&mut served);
     meta::copy(object, &served, "managedFields");
+    noted
 }
 
-/// Notes who owns the fields that an update of a part of an object changes, as it was asked for and defaulted.
-pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, manager: &str, now: Timestamp) {
+/// Notes who owns the fields that an update of a part of an object changes, as it was asked for and defaulted. Returns what is
+/// wrong with owners that were sent.
+pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: part.name(), now };
     let ignored = ignored(resource, part);
     if let Some(served) = resource.strategy.custom() {
-        served.owned(|owned| managed::update(owned, &Defined(&served), old, new, &ignored, &writer));
+        served.owned(|owned| managed::update(owned, &Defined(&served), old, new, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
         let live = resource.as_served(old);
         let versions = BuiltIn(resource);
-        in_written_version(resource, new, |new| managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer));
+        in_written_version(resource, new, |new| managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer))
+    } else {
+        Vec::new()
     }
 }
 

@@ -142,7 +142,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
     let writer = Writer { manager: &options.manager, api_version: "autoscaling/v1", subresource: "scale", now: Timestamp::now() };
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
     loop {
-        let object = transaction.object().clone();
+        let object = transaction.take_object();
         let mut before = scale_of(resource, &object);
         managed::to_scale(&object, &owned_path(resource), &mut before);
         let asked = match &change {
@@ -156,16 +156,17 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
             }
             Change::Apply(applied, target) => applied.onto(Some(&before), target, &call.warnings),
         };
-        let decided = match asked.and_then(|scale| write::check_name(&scale, call).map(|()| scale)) {
+        let asked = asked.and_then(|mut scale| {
+            write::check_namespace(&mut scale, resource, namespace)?;
+            write::check_name(&scale, call).map(|()| scale)
+        });
+        let decided = match asked {
             Ok(mut scale) => {
                 if !matches!(change, Change::Apply(..)) {
                     let owned = Owned::of(expected.type_);
                     managed::update(&owned, &OneVersion(&owned), &before, &mut scale, &FieldSet::default(), &writer);
                 }
-                match server.admission.admit(server, &request, &mut scale, &before).await {
-                    Ok(()) => scaled(resource, object, &before, &scale),
-                    Err(status) => Err(status),
-                }
+                admitted(server, &request, object, &before, scale).await
             }
             Err(status) => Err(status),
         };
@@ -210,6 +211,21 @@ fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result
         return Ok((Change::Apply(applied, target), options));
     }
     Ok((Change::Patch(write::patch_type(call, resource)?), options::of_write(call, "PatchOptions", false)?))
+}
+
+/// The workload as it is to be stored. Who validates sees its `Scale`, not what a client says of the status or of labels.
+async fn admitted(
+    server: &ApiServer,
+    request: &Request<'_>,
+    object: Value,
+    before: &Value,
+    mut scale: Value,
+) -> Result<Value, Status> {
+    server.admission.mutate(server, request, &mut scale, before).await?;
+    let old = scale_of(request.resource, &object);
+    let object = scaled(request.resource, object, before, &scale)?;
+    server.admission.validate(server, request, &scale_of(request.resource, &object), &old).await?;
+    Ok(object)
 }
 
 /// The workload with the replicas, and their owners, that a `Scale` asks for.

@@ -13,7 +13,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use super::{
-    allocation::{self, Allocation},
+    allocation::{self, Allocation, Given},
     apply, body,
     change::{Change, Decided, other_object},
     encode, options, ownership,
@@ -25,7 +25,7 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Written, is_too_large, taken},
+    storage::{Outcome, Written, is_too_large, taken},
 };
 
 /// How often another name is made up.
@@ -125,9 +125,10 @@ pub async fn create_object(
     object::forget_system_fields(&mut object);
     let mut object = resource.to_stored(object);
     let strategy = resource.stored().strategy;
-    if let Owners::Written(manager) = owners {
-        ownership::created(resource, &mut object, manager, now);
-    }
+    let mut errors = match owners {
+        Owners::Written(manager) => ownership::created(resource, &mut object, manager, now),
+        Owners::Applied => Vec::new(),
+    };
     let (asked, base) = (meta::name(&object).to_owned(), meta::text(&object, "generateName").to_owned());
     let mut request = Request::of(call, resource, Operation::Create, &asked)?;
     request.generate_name = &base;
@@ -144,18 +145,19 @@ pub async fn create_object(
         meta::set(&mut object, "generation", 1);
     }
     strategy.prepare_for_create(&mut object, now);
-    let mut errors = object::validate_object_meta(&object, resource.key.namespaced, strategy);
+    errors.extend(object::validate_object_meta(&object, resource.key.namespaced, strategy));
     errors.extend(cel::evaluate(strategy, |strategy| strategy.validate(&object)));
     errors.extend(resource.strategy.validate_version(&object, None));
     refuse(resource, &object, &errors)?;
     call.warnings.extend(strategy.warnings(&object, None));
+    let given = Given::to(&mut object, server, &request).await?;
     server.admission.validate(server, &request, &object, &Value::Null).await?;
     // The store is the last to refuse, in Kubernetes too.
     if has_version && !is_dry_run(call)? {
         return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
     }
     let is_generated = !meta::text(&object, "generateName").is_empty();
-    let stored = store_new(server, &request, object, matches!(owners, Owners::Written(_))).await;
+    let stored = store_new(server, &request, object, given, matches!(owners, Owners::Written(_))).await;
     let encoded = stored.map_err(|status| if is_generated { status.of_generated_name() } else { status })?;
     encode::object(StatusCode::CREATED, resource, &encoded, &accepted, encode::include_object(&call.info)?)
 }
@@ -176,35 +178,27 @@ async fn store_new(
     server: &ApiServer,
     request: &Request<'_>,
     mut object: Value,
+    mut given: Given<'_>,
     may_lose_owners: bool,
 ) -> Result<Encoded, Status> {
+    if request.dry_run {
+        return Box::pin(as_if_stored(server, request, &object)).await;
+    }
     let (resource, holds) = (request.resource, request.take_conditions());
-    let name = request.name;
-    let mut allocation = (resource.key == SERVICES).then(|| (Allocation::new(server), object.clone()));
     loop {
-        let guard = match &allocation {
-            Some((allocation, _)) => allocation.guard(&mut object, None).await?,
-            None => Guard::default(),
-        };
-        if request.dry_run {
-            return Box::pin(as_if_stored(server, request, &object)).await;
-        }
         let mut new = server.storage.prepare(resource, object).await?;
-        let mut created = server.storage.create(resource, &new, &guard, &holds).await;
+        let mut created = server.storage.create(resource, &new, &given.guard, &holds).await;
         if may_lose_owners && created.as_ref().is_err_and(is_too_large) {
             let mut lighter = new.value();
             meta::remove(&mut lighter, "managedFields");
             new = Box::pin(server.storage.prepare(resource, lighter)).await?;
-            created = Box::pin(server.storage.create(resource, &new, &guard, &holds)).await;
+            created = Box::pin(server.storage.create(resource, &new, &given.guard, &holds)).await;
         }
-        match (created?, &mut allocation) {
-            (None, _) => return Err(namespace::ended(server, request).await),
-            (Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)), _) => return Ok(encoded),
-            (Some(Written::Taken(refusals)), Some((allocation, asked))) => {
-                allocation.lost(name, refusals).await?;
-                object = asked.clone();
-            }
-            (Some(Written::Taken(_)), None) => return Err(Status::internal_error("a key was taken that nobody has asked for")),
+        match created? {
+            None => return Err(namespace::ended(server, request).await),
+            Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => return Ok(encoded),
+            // Admission is not asked about the next choice: a quota would be charged twice.
+            Some(Written::Taken(refusals)) => object = Box::pin(given.again(refusals)).await?,
         }
     }
 }
@@ -344,7 +338,7 @@ pub async fn change_with(
     let accepted = negotiate::accept(&call.headers, resource)?;
     let request = Request::of(call, resource, Operation::Update, &call.info.name)?;
     let change = Change { server, resource, part, owners, request: &request };
-    let mut allocation = Allocation::new(server);
+    let mut allocation = Allocation::new(server, request.dry_run);
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let mut has_owners = true;
     let (written, shown) = loop {

@@ -334,3 +334,99 @@ async fn parameters_come_in_the_version_that_the_policy_names() {
         assert!(answer["message"].as_str().unwrap().ends_with(&format!("as {named}")), "{answer}");
     }
 }
+
+#[tokio::test]
+async fn a_request_for_a_token_is_judged_and_shortened_with_what_it_leaves_out() {
+    let settings = Settings { token_life_max: Duration::from_secs(1000), ..Settings::default() };
+    let handle = testing::server_of(Options { settings, ..testing::options() }).await;
+    let rule =
+        json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["serviceaccounts/token"] });
+    let usual = "object.metadata.name == 'a' && object.spec.expirationSeconds <= 3600 && size(object.spec.audiences) > 0";
+    let spec =
+        json!({ "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": usual }] });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
+    let binding = json!({ "metadata": { "name": "b" }, "spec": { "policyName": "p", "validationActions": ["Deny"] } });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    configure(&handle, accounts, &json!({ "metadata": { "name": "a" } })).await;
+    let path = format!("{accounts}/a/token");
+    let refused = post(&handle, &path, &json!({ "spec": { "expirationSeconds": 7200 } })).await;
+    assert_eq!(refused.code, 422, "{}", refused.json());
+    let issued = post(&handle, &path, &json!({ "spec": {} })).await.json();
+    assert_eq!(issued["spec"]["expirationSeconds"], 1000, "{issued}");
+}
+
+#[tokio::test]
+async fn a_service_is_judged_with_the_address_and_the_ports_that_it_is_given() {
+    let handle = testing::server().await;
+    let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE", "UPDATE"], "resources": ["services"] });
+    let given = "object.spec.clusterIP != 'None' && object.spec.ports.all(port, port.nodePort >= 30000)";
+    let spec =
+        json!({ "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": given }] });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
+    let binding = json!({ "metadata": { "name": "b" }, "spec": { "policyName": "p", "validationActions": ["Deny"] } });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+    let services = "/api/v1/namespaces/default/services";
+    let service = |kind: &str, ports: Value| json!({ "metadata": { "name": "a" }, "spec": { "type": kind, "ports": ports } });
+    assert_eq!(post(&handle, services, &service("ClusterIP", json!([{ "port": 80 }]))).await.code, 422);
+    configure(&handle, services, &service("NodePort", json!([{ "name": "a", "port": 80 }]))).await;
+    let more = service("NodePort", json!([{ "name": "a", "port": 80 }, { "name": "b", "port": 81 }])).to_string();
+    let media = [("content-type", "application/merge-patch+json")];
+    let patched = testing::send(&handle, Method::PATCH, &format!("{services}/a"), &media, more).await;
+    assert_eq!(patched.code, 200, "{}", patched.json());
+}
+
+#[tokio::test]
+async fn a_scale_is_judged_as_it_will_be_whatever_its_sender_says() {
+    let handle = testing::server().await;
+    let rule = json!({ "apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["*/scale"] });
+    let validations = json!([{ "expression": "object.status.selector != 'app=a' || object.spec.replicas <= 3" }]);
+    let spec = json!({ "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "validations": validations });
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicies"), &policy(spec)).await;
+    let binding = binding(Value::Null, json!({ "validationActions": ["Deny"] }));
+    configure(&handle, &format!("{POLICIES}/validatingadmissionpolicybindings"), &binding).await;
+    let (deployments, labels) = ("/apis/apps/v1/namespaces/default/deployments", json!({ "app": "a" }));
+    let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": "c", "image": "i" }] } });
+    let spec = json!({ "selector": { "matchLabels": labels }, "template": template });
+    configure(&handle, deployments, &json!({ "metadata": { "name": "a" }, "spec": spec })).await;
+    for (namespace, replicas, code) in [("default", 4, 422), ("other", 3, 400), ("default", 3, 200)] {
+        let (metadata, status) = (json!({ "name": "a", "namespace": namespace }), json!({ "selector": "app=b" }));
+        let scale = json!({ "metadata": metadata, "spec": { "replicas": replicas }, "status": status });
+        let answer = testing::send(&handle, Method::PUT, &format!("{deployments}/a/scale"), &[], scale.to_string()).await;
+        assert_eq!(answer.code, code, "{scale}: {}", answer.json());
+    }
+}
+
+#[tokio::test]
+async fn what_a_policy_takes_out_of_the_status_of_a_claim_needs_no_right() {
+    const GROUP: &str = "rbac.authorization.k8s.io";
+    let handle = testing::server().await;
+    let (roles, parts) = (format!("/apis/{GROUP}/v1/namespaces/default"), ["resourceclaims/status"]);
+    let rule = json!({ "apiGroups": ["resource.k8s.io"], "resources": parts, "verbs": ["patch"] });
+    configure(&handle, &format!("{roles}/roles"), &json!({ "metadata": { "name": "r" }, "rules": [rule] })).await;
+    let granted = json!({
+        "metadata": { "name": "r" }, "roleRef": { "apiGroup": GROUP, "kind": "Role", "name": "r" },
+        "subjects": [{ "apiGroup": GROUP, "kind": "User", "name": "jane" }],
+    });
+    configure(&handle, &format!("{roles}/rolebindings"), &granted).await;
+    let rule = json!({ "apiGroups": ["resource.k8s.io"], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": parts });
+    let expression = "[JSONPatch{op: 'remove', path: '/status/allocation'}]";
+    let spec = json!({
+        "paramKind": null, "matchConstraints": { "resourceRules": [rule] }, "reinvocationPolicy": "Never",
+        "mutations": [{ "patchType": "JSONPatch", "jsonPatch": { "expression": expression } }],
+    });
+    configure(&handle, &format!("{POLICIES}/mutatingadmissionpolicies"), &policy(spec)).await;
+    configure(&handle, &format!("{POLICIES}/mutatingadmissionpolicybindings"), &binding(Value::Null, json!({}))).await;
+    let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let request = json!({ "name": "gpu", "exactly": { "deviceClassName": "gpu.example.com" } });
+    configure(&handle, claims, &json!({ "metadata": { "name": "a" }, "spec": { "devices": { "requests": [request] } } })).await;
+    let result = json!({ "request": "gpu", "driver": "gpu.example.com", "pool": "n", "device": "0" });
+    let allocated = json!({ "status": { "allocation": { "devices": { "results": [result] } } } });
+    let (jane, path) = (UserInfo::authenticated("jane", [""; 0]), format!("{claims}/a/status"));
+    let (code, body) = testing::eventually(async || {
+        let answer = testing::call(&handle, &jane, Method::PATCH, &path, &allocated).await;
+        (answer.0 != 403).then_some(answer)
+    })
+    .await;
+    assert!(code == 200 && body["status"]["allocation"].is_null(), "{body}");
+}

@@ -236,7 +236,12 @@ impl ApiServer {
             ("token", _) if resource.key == SERVICE_ACCOUNTS => {
                 let mut request = body::decode_part(call, resource, part)?;
                 write::check_namespace(&mut request, resource, &info.namespace)?;
-                self.admit(call, resource, Operation::Create, &info.name, &mut request).await?;
+                token_request::set_defaults(&mut request);
+                let asked = admission::Request::of(call, resource, Operation::Create, &info.name)?;
+                self.admission.mutate(self, &asked, &mut request, &Value::Null).await?;
+                // Not before: a node that names no audience is judged by that.
+                token_request::complete(&self.authenticator, &info.name, &mut request);
+                self.admission.validate(self, &asked, &request, &Value::Null).await?;
                 call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));
                 let now = Timestamp::now();
                 let issued = token_request::answer(&self.authenticator, &info.namespace, &info.name, request, now).await?;
@@ -272,7 +277,7 @@ impl ApiServer {
         Ok(options)
     }
 
-    /// Admission of what is not stored: connections, tokens and reviews.
+    /// Admission of what is not stored: connections and reviews.
     async fn admit(
         &self,
         call: &Call,

@@ -8,8 +8,10 @@ use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use serde_json::Value;
 
 use super::{
-    Condition, Guard, Storage, Written, keys, store_failure, unknown_outcome,
-    write::{ask_for_taken, encode, first_pair, is_absent, pair, put, refusals, revision_of},
+    Condition, Guard, Storage, Written,
+    guard::{ask_for_taken, refusals},
+    keys, store_failure, unknown_outcome,
+    write::{encode, first_pair, is_absent, pair, put, revision_of},
 };
 use crate::metrics::store::timed;
 

@@ -31,17 +31,20 @@ struct Lease {
 }
 
 impl EventLeases {
-    /// Leases for Events that live so long.
+    /// Leases for Events that live so long; zero is for ever.
     #[must_use]
     pub fn new(life: Duration) -> Self {
         Self { life, last: Mutex::default() }
     }
 
-    /// A lease that lasts for an Event's whole life from now on.
+    /// A lease that lasts for an Event's whole life from now on; none where Events live for ever.
     ///
     /// # Errors
     /// The store grants none.
     pub async fn next(&self, kv: &dyn Kv) -> Result<i64, Error> {
+        if self.life.is_zero() {
+            return Ok(0);
+        }
         let now = Instant::now();
         if let Some(lease) = self.last.lock().as_mut().filter(|lease| now < lease.good_until && lease.events < EVENTS_MAX) {
             lease.events += 1;
@@ -53,5 +56,16 @@ impl EventLeases {
         let id = kv.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?.id;
         *self.last.lock() = Some(Lease { id, good_until: now + shared, events: 1 });
         Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn events_that_live_for_ever_have_no_lease() {
+        let kv = crate::testing::options().kv;
+        assert_eq!(EventLeases::new(Duration::ZERO).next(&*kv).await.ok(), Some(0));
     }
 }

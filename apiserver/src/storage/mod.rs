@@ -9,6 +9,7 @@ pub mod continue_token;
 mod create;
 pub mod cut_off;
 mod event_leases;
+mod guard;
 pub mod keys;
 mod read;
 pub mod root;
@@ -29,8 +30,9 @@ use crate::{
 
 pub use create::taken;
 pub use event_leases::EventLeases;
+pub use guard::{Claim, Guard, Seen};
 pub use read::{ListOptions, Page, VersionMatch};
-pub use write::{Claim, Condition, Guard, Outcome, Transaction, Written};
+pub use write::{Condition, Outcome, Transaction, Written};
 
 /// Objects in the store and in the cache beside it. Cheap to clone.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use kontiki_store::error::Error as StoreError;
 
 use super::{Storage, continue_token, keys, store_failure};
 use crate::{
-    cache::{CachedObject, Interest, ReadError, ResourceCache, Rest, Snapshot, decode_object},
+    cache::{CachedObject, Interest, ResourceCache, Rest, Snapshot, decode_object},
     metrics::store::timed,
 };
 
@@ -262,11 +262,7 @@ impl Storage {
                 let key = String::from_utf8_lossy(&pair.key);
                 self.encryption.unlock(&pair.value).await;
                 let decoded = decode_object(&self.encryption, resource.stored(), &key, &pair.value, pair.mod_revision);
-                let object = match decoded {
-                    Ok(object) => object,
-                    Err(ReadError::Sealed(why)) => return Err(unreadable(&key, &why)),
-                    Err(ReadError::Malformed(_)) => continue,
-                };
+                let object = decoded.map_err(|why| unreadable(&key, &why))?;
                 if !object.selected(resource, &options.labels, &options.fields) {
                     continue;
                 }

@@ -16,7 +16,11 @@ use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use kontiki_store::error::Error as StoreError;
 use serde_json::Value;
 
-use super::{Storage, keys, store_failure, unknown_outcome};
+use super::{
+    Guard, Storage,
+    guard::{ask_for_taken, refusals},
+    keys, store_failure, unknown_outcome,
+};
 use crate::{addresses::Refusal, metrics::store::timed};
 
 /// How often a change is computed again before the caller is told.
@@ -24,26 +28,6 @@ const ATTEMPTS_MAX: usize = 64;
 /// Wait before the third attempt, and before each one after it so much longer, with jitter. The second one begins at once: the answer
 /// that refused the first has the object.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(2);
-
-/// A further key that a write takes or gives back in the same transaction, such as an address.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guard {
-    /// Keys that must be free, and are taken.
-    pub take: Vec<Claim>,
-    /// Keys that are given back.
-    pub release: Vec<String>,
-}
-
-/// A key that is taken, and what stands there from then on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
-    /// The key.
-    pub key: String,
-    /// The value.
-    pub value: Bytes,
-    /// What is told if somebody else has it; nothing, if another key would do as well.
-    pub refusal: Option<Refusal>,
-}
 
 /// What must be so for a key to be put or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +137,7 @@ impl Storage {
     ) -> Result<Written, Status> {
         let mut transaction = self.begin(resource, namespace, name).await?;
         loop {
-            let outcome = change(transaction.object().clone());
+            let outcome = change(transaction.take_object());
             if let Some(written) = transaction.commit(outcome).await? {
                 return Ok(written);
             }
@@ -215,20 +199,6 @@ impl Storage {
         let opened = self.open(resource, key, &pair.value)?;
         Ok(Current { object: encode(&opened.value, pair.mod_revision)?, stale: opened.stale })
     }
-
-    /// A claim that is an object is stored as objects of its resource are.
-    pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
-        for claim in &guard.take {
-            let value = match self.caches.resource_of(&claim.key) {
-                Some(resource) => self.seal(resource, &claim.key, claim.value.clone())?,
-                None => claim.value.clone(),
-            };
-            request.compare.push(is_absent(&claim.key));
-            request.success.push(put(&claim.key, value, 0));
-        }
-        request.success.extend(guard.release.iter().map(|key| delete(key)));
-        Ok(())
-    }
 }
 
 /// An object as the store has it.
@@ -259,6 +229,11 @@ impl Transaction<'_> {
     #[must_use]
     pub fn object(&self) -> &Value {
         self.decoded.get_or_init(|| self.served.value())
+    }
+
+    /// The same, for whoever makes the next state out of it.
+    pub fn take_object(&mut self) -> Value {
+        self.decoded.take().unwrap_or_else(|| self.served.value())
     }
 
     /// Revision of the object's last change.
@@ -366,12 +341,6 @@ pub(super) fn revision_of(answer: &pb::TxnResponse) -> i64 {
     answer.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// Asks a transaction that fails for the object, and for each key that it would have taken.
-pub(super) fn ask_for_taken(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
-    request.failure.push(get(key));
-    request.failure.extend(guard.take.iter().map(|claim| get(&claim.key)));
-}
-
 pub(super) fn pair(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
     match &response.response {
         Some(pb::response_op::Response::ResponseRange(range)) => range.kvs.first(),
@@ -394,14 +363,7 @@ fn done_before(answer: &pb::TxnResponse, written: Option<&Bytes>, revision: i64)
     }
 }
 
-/// What is to be told of the keys that are taken.
-pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<Refusal> {
-    let answers = answer.responses.iter().skip(1);
-    let taken = guard.take.iter().zip(answers).filter(|(_, response)| pair(response).is_some());
-    taken.filter_map(|(claim, _)| claim.refusal.clone()).collect()
-}
-
-fn compare(key: &str, target: pb::compare::CompareTarget, union: pb::compare::TargetUnion) -> pb::Compare {
+pub(super) fn compare(key: &str, target: pb::compare::CompareTarget, union: pb::compare::TargetUnion) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
         target: target as i32,
@@ -424,12 +386,12 @@ pub(super) fn put(key: &str, value: Bytes, lease: i64) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-fn get(key: &str) -> pb::RequestOp {
+pub(super) fn get(key: &str) -> pb::RequestOp {
     let range = pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::RangeRequest::default() };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
 }
 
-fn delete(key: &str) -> pb::RequestOp {
+pub(super) fn delete(key: &str) -> pb::RequestOp {
     let delete = pb::DeleteRangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::DeleteRangeRequest::default() };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }
 }

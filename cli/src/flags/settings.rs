@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kontiki_store::duration::parse as duration;
+
 use super::{Fate, Flag, Kind, Table};
 
 /// The flag that prints which version it is. No variable asks for that.
@@ -71,6 +73,10 @@ impl Settings {
         let mut settings = Self { table, given: BTreeMap::new() };
         for (name, value) in pairs {
             match table.find(&name) {
+                // Only in a file is a number alone a duration.
+                Some(flag) if flag.kind == Kind::Duration && value.parse::<u64>().is_ok() => {
+                    settings.set(flag, &name, &format!("{value}ns"), &mut mistakes);
+                }
                 Some(flag) => settings.set(flag, &name, &value, &mut mistakes),
                 // As with etcd, whose own example has keys of former times.
                 None => eprintln!("ignored: unknown key {name:?} in the configuration file"),
@@ -183,11 +189,6 @@ fn boolean(value: &str) -> Option<bool> {
     }
 }
 
-/// A duration; in files they are nanoseconds.
-fn duration(value: &str) -> Option<Duration> {
-    kontiki_store::duration::parse(value).or_else(|| value.parse().ok().map(Duration::from_nanos))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -264,5 +265,14 @@ mod tests {
         let pair = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
         assert_eq!(Settings::from_file(&TABLE, pair("name", "f")).unwrap().text("name"), "f");
         assert!(Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(), "etcd ignores it too");
+    }
+
+    #[test]
+    fn a_duration_needs_its_unit_but_in_a_file() {
+        assert_eq!(settings(&["--interval=60"], &[]).unwrap_err(), [r#"invalid value "60" for flag -interval"#]);
+        assert!(settings(&[], &[("TEST_INTERVAL", "60")]).is_err());
+        assert!(settings(&["--interval=0"], &[]).unwrap().duration("interval").is_zero());
+        let file = Settings::from_file(&TABLE, vec![("interval".to_owned(), "5000000000".to_owned())]).unwrap();
+        assert_eq!(file.duration("interval"), Duration::from_secs(5));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Map, Value};
 
 use super::{
-    DIRECTIVE, Member, Merged, Refusal, SET_ELEMENT_ORDER, Schema, go, merge_map, unknown_directive, without_directives,
+    DIRECTIVE, Member, Merged, Refusal, SET_ELEMENT_ORDER, Schema, Work, go, merge_map, unknown_directive, without_directives,
 };
 
 /// Merges the lists whose order `$setElementOrder/NAME` gives, and takes both out of the patch.
@@ -16,6 +16,7 @@ pub(super) fn merge_ordered_lists(
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
     schema: Schema,
+    work: &mut Work,
 ) -> Merged<()> {
     let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
     for directive in directives {
@@ -42,7 +43,7 @@ pub(super) fn merge_ordered_lists(
             (None, None) => continue,
             (Some(server), None) => server,
             (None, Some(changes)) => changes.into_iter().filter_map(without_directives).collect(),
-            (Some(server), Some(changes)) if member.merges_list() => merge_list(server, changes, member)?,
+            (Some(server), Some(changes)) if member.merges_list() => merge_list(server, changes, member, work)?,
             (Some(_), Some(changes)) => changes,
         };
         let server = server.unwrap_or_default();
@@ -55,7 +56,7 @@ pub(super) fn merge_ordered_lists(
 }
 
 /// Merges a patch's list into the server's.
-pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member) -> Merged<Vec<Value>> {
+pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, work: &mut Work) -> Merged<Vec<Value>> {
     if server.is_empty() && patch.is_empty() {
         return Ok(server);
     }
@@ -69,7 +70,7 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member) 
         return Err(Refusal::Other("cannot merge lists without merge key for struct".to_owned()));
     }
     let (server, patch) = apply_directives(server, patch, key)?;
-    let merged = merge_items(server.clone(), patch.clone(), key, member.items())?;
+    let merged = merge_items(server.clone(), patch.clone(), key, member.items(), work)?;
     arrange(merged, &patch, &server, key)
 }
 
@@ -105,12 +106,16 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
 }
 
 /// Merges each item into the server's item with the same key, or appends it.
-fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Schema) -> Merged<Vec<Value>> {
+fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Schema, work: &mut Work) -> Merged<Vec<Value>> {
     let mut places: HashMap<Option<Value>, usize> =
         places(&server, key).into_iter().map(|(value, place)| (value.cloned(), place)).collect();
+    let mut named = HashSet::new();
     for item in patch {
         let value = key_of(members(&item)?, key)?;
         let place = *places.entry(Some(value.clone())).or_insert(server.len());
+        if !named.insert(place) {
+            work.merge_again(&server[place])?;
+        }
         if place == server.len() {
             server.push(item);
             continue;
@@ -118,7 +123,7 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
         let (Value::Object(original), Value::Object(item)) = (std::mem::take(&mut server[place]), item) else {
             return Err(Refusal::Other(format!("value for key {place} is not a map")));
         };
-        server[place] = Value::Object(merge_map(original, item, schema)?);
+        server[place] = Value::Object(merge_map(original, item, schema, work)?);
     }
     Ok(server)
 }

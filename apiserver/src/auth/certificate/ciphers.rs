@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use kontiki_store::tls::is_of_suite;
 use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider, server::Acceptor};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
@@ -11,9 +12,12 @@ fn is_of(suite: CipherSuite, cipher: &str) -> bool {
     suite.as_str().is_some_and(|name| name.contains(cipher))
 }
 
-/// Ciphers in the server's order.
-pub(super) fn provider() -> CryptoProvider {
+/// Ciphers in the server's order; for TLS 1.2 those that are named, if any is. Usual lists also name some that are never
+/// spoken here.
+pub(super) fn provider(named: &[String]) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
+    let is_wanted = |suite: CipherSuite| named.is_empty() || named.iter().any(|name| is_of_suite(name, suite));
+    provider.cipher_suites.retain(|suite| suite.tls13().is_some() || is_wanted(suite.suite()));
     provider.cipher_suites.sort_by_key(|suite| !is_of(suite.suite(), "AES_128"));
     provider
 }

@@ -27,6 +27,8 @@ pub struct Serving {
     pub resolver: Arc<dyn ResolvesServerCert>,
     /// Whether TLS 1.2 is refused.
     pub only_tls13: bool,
+    /// Names of the cipher suites that TLS 1.2 may have; none is all.
+    pub cipher_suites: Vec<String>,
 }
 
 /// TLS as the files say it at each connection.

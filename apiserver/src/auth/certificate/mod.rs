@@ -93,7 +93,7 @@ impl Peer {
 pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
-    let provider = Arc::new(ciphers::provider());
+    let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
     let authority = |pem: Option<&[u8]>| pem.map(|pem| Authority::new(&[pem], &provider)).transpose();
     let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Clients are told of both authorities, for they choose their certificates by that.

@@ -75,7 +75,7 @@ impl ResolvesServerCert for NoCertificate {
 }
 
 fn serving(resolver: Arc<dyn ResolvesServerCert>) -> Serving {
-    Serving { resolver, only_tls13: false }
+    Serving { resolver, only_tls13: false, cipher_suites: Vec::new() }
 }
 
 #[test]
@@ -252,7 +252,7 @@ async fn clients_get_the_cipher_that_kubernetes_gives_them() {
 #[test]
 fn tls_1_2_may_be_refused() {
     let answer = |only_tls13: bool| {
-        let tls = server_config(Some(AUTHORITY), None, &Serving { resolver: Arc::new(NoCertificate), only_tls13 }).unwrap();
+        let tls = server_config(Some(AUTHORITY), None, &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) }).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS12]);
         let config = config.unwrap().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
@@ -265,4 +265,15 @@ fn tls_1_2_may_be_refused() {
     assert!(matches!(answer(true), rustls::Error::PeerIncompatible(_)));
     // It is spoken then, and there is no certificate to show.
     assert!(matches!(answer(false), rustls::Error::General(_)));
+}
+
+#[test]
+fn tls_1_2_has_the_ciphers_that_are_named_and_known() {
+    let named = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_RSA_WITH_AES_128_CBC_SHA"];
+    let serving = Serving { cipher_suites: named.map(str::to_owned).into(), ..serving(Arc::new(NoCertificate)) };
+    let tls = server_config(None, None, &serving).unwrap();
+    let spoken = tls.config.crypto_provider().cipher_suites.iter().filter_map(|suite| suite.suite().as_str());
+    let (new, old): (Vec<&str>, Vec<&str>) = spoken.partition(|name| name.starts_with("TLS13_"));
+    assert_eq!(old, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
+    assert_eq!(new.len(), 3);
 }

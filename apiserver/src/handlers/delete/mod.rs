@@ -102,7 +102,7 @@ async fn run(
     let now = Timestamp::now();
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
     loop {
-        let current = transaction.object().clone();
+        let current = transaction.take_object();
         let begins = !meta::is_deleting(&current);
         let admitted = match request {
             Some(request) => server.admission.admit(server, request, &mut Value::Null, &current).await,

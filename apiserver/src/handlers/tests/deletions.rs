@@ -123,3 +123,35 @@ async fn a_namespace_without_finalizers_goes_at_the_second_deletion() {
     assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
     assert_eq!(get(&handle, path).await.code, StatusCode::NOT_FOUND);
 }
+
+/// A server with a pod `a` that outlives its deletion, and the pod's path.
+async fn with_lasting_pod() -> (Handle, &'static str) {
+    let handle = testing::server().await;
+    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    let metadata = json!({"name": "a", "finalizers": ["example.com/stay"]});
+    let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    assert_eq!(post(&handle, "/api/v1/namespaces/default/pods", &pod).await.code, StatusCode::CREATED);
+    (handle, "/api/v1/namespaces/default/pods/a")
+}
+
+#[tokio::test]
+async fn a_pod_that_is_evicted_again_is_a_target_since_the_first_time() {
+    let ((handle, path), since) = (with_lasting_pod().await, "2020-01-01T00:00:00Z");
+    let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": since});
+    let marked = patch(&handle, &format!("{path}/status"), &json!({"status": {"conditions": [target]}})).await;
+    assert_eq!(marked.code, StatusCode::OK, "{}", marked.json());
+    assert_eq!(post(&handle, &format!("{path}/eviction"), &json!({"metadata": {"name": "a"}})).await.code, StatusCode::CREATED);
+    let pod = get(&handle, path).await.json();
+    let target = kontiki_api::object::condition(&pod, "DisruptionTarget").unwrap();
+    assert_eq!((&target["reason"], &target["lastTransitionTime"]), (&json!("EvictionByEvictionAPI"), &json!(since)));
+}
+
+#[tokio::test]
+async fn an_eviction_is_no_unsafe_deletion() {
+    let (handle, path) = with_lasting_pod().await;
+    let option = "ignoreStoreReadErrorWithClusterBreakingPotential";
+    let eviction = json!({"metadata": {"name": "a"}, "deleteOptions": {option: true}});
+    let refused = post(&handle, &format!("{path}/eviction"), &eviction).await.json();
+    let why = "Invalid value: true: can not be set for pod eviction, try after removing the option";
+    assert_eq!(refused["message"], format!("Eviction.policy \"a\" is invalid: deleteOptions.{option}: {why}"));
+}

@@ -181,3 +181,25 @@ async fn each_kind_has_the_fields_that_kubernetes_selects_by() {
         assert_eq!(names(&get(&handle, &format!("/api/v1/componentstatuses?{query}")).await.json()), found, "{query}");
     }
 }
+
+#[tokio::test]
+async fn an_object_that_could_never_be_decoded_does_not_seem_gone() {
+    let handle = with_maps(&["b"]).await;
+    let options = handle.server().options.clone();
+    let key = "/registry/configmaps/default/a";
+    let broken = kontiki_proto::etcdserverpb::PutRequest { key: key.into(), value: "[]".into(), ..Default::default() };
+    let then = options.kv.put(broken).await.unwrap().header.unwrap().revision;
+    // One server has heard of it, the other finds it as it starts.
+    let later = testing::another(options.clone()).await;
+    for server in [&handle, &later] {
+        for (path, code) in [("/a", 500), ("", 500), ("/b", 200)] {
+            assert_eq!(get(server, &format!("{MAPS}{path}")).await.code, code, "{path}");
+        }
+    }
+    let gone = kontiki_proto::etcdserverpb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+    options.kv.delete_range(gone).await.unwrap();
+    assert_eq!(post(&handle, MAPS, &config_map("c")).await.code, StatusCode::CREATED);
+    assert_eq!(names(&get(&later, MAPS).await.json()), ["b", "c"]);
+    let past = get(&later, &format!("{MAPS}?resourceVersion={then}&resourceVersionMatch=Exact")).await.json();
+    assert!(past["message"].as_str().is_some_and(|message| message.contains(key)), "{past}");
+}

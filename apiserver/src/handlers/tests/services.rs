@@ -115,3 +115,38 @@ async fn a_service_may_have_an_address_of_a_network_that_was_added() {
     // No controller has called it ready yet.
     assert_eq!(post(&handle, SERVICES, &asked).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
 }
+
+/// A Service with so many ports, whose node ports follow `first` if that is given.
+fn with_ports(name: &str, count: u64, first: Option<u64>) -> Value {
+    let port = |port: u64| json!({ "name": format!("p{port}"), "port": 1 + port, "nodePort": first.map(|first| first + port) });
+    service(name, json!({ "type": "NodePort", "ports": (0..count).map(port).collect::<Vec<_>>() }))
+}
+
+#[tokio::test]
+async fn a_service_comes_grows_and_goes_with_hundreds_of_node_ports() {
+    let handle = testing::server().await;
+    let created = post(&handle, SERVICES, &with_ports("a", 200, Some(30_000))).await;
+    assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
+    let (path, media) = (format!("{SERVICES}/a"), [("content-type", "application/merge-patch+json")]);
+    let grown = testing::send(&handle, Method::PATCH, &path, &media, with_ports("a", 400, Some(30_000)).to_string()).await;
+    assert_eq!(grown.code, StatusCode::OK, "{}", grown.json());
+    let refused = post(&handle, SERVICES, &with_ports("b", 200, Some(30_399))).await.json();
+    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30399: provided port is already allocated";
+    assert_eq!(refused["message"], wanted);
+    let rest = post(&handle, SERVICES, &with_ports("b", 2368, None)).await.json();
+    let ports = rest["spec"]["ports"].as_array().unwrap().iter().filter_map(|port| port["nodePort"].as_u64());
+    assert!(ports.collect::<std::collections::BTreeSet<_>>().into_iter().eq(30_400..=32_767));
+    let deleted = testing::send(&handle, Method::DELETE, &path, &[], "").await;
+    assert_eq!(deleted.code, StatusCode::OK, "{}", deleted.json());
+    assert_eq!(post(&handle, SERVICES, &with_ports("c", 400, None)).await.code, StatusCode::CREATED);
+}
+
+#[tokio::test]
+async fn a_dry_run_is_told_that_a_port_is_taken_and_takes_none() {
+    let handle = testing::server().await;
+    let (dry, asked) = (format!("{SERVICES}?dryRun=All"), |name| service(name, node_port(Some(30_080))));
+    assert_eq!(post(&handle, &dry, &asked("a")).await.code, StatusCode::CREATED);
+    assert_eq!(post(&handle, SERVICES, &asked("a")).await.code, StatusCode::CREATED);
+    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";
+    assert_eq!(post(&handle, &dry, &asked("b")).await.json()["message"], wanted);
+}

@@ -230,3 +230,42 @@ async fn an_update_makes_a_lease_anew_that_is_gone_unless_it_means_that_very_one
     assert_eq!(made.code, StatusCode::CREATED);
     assert!(version(&made.json()) > 1);
 }
+
+/// A config map that names an owner of a field, of whose entry one thing is as given.
+fn with_owner(name: &str, field: &str, value: &str) -> Value {
+    let mut owner = json!({"manager": "other", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:data": {"f:other": {}}}});
+    owner[field] = json!(value);
+    let mut map = config_map(name);
+    map["metadata"]["managedFields"] = json!([owner]);
+    map
+}
+
+#[tokio::test]
+async fn owners_that_an_update_names_have_short_and_printable_names() {
+    let (handle, path) = (with_maps(&["a"]).await, format!("{MAPS}/a"));
+    for (field, value, words) in [
+        ("manager", "x".repeat(129), "Too long: may not be more than 128 bytes"),
+        ("manager", "a\nb".to_owned(), "invalid character U+000A (at position 1)"),
+        ("subresource", "x".repeat(257), "Too long: may not be more than 256 bytes"),
+    ] {
+        let refused = put(&handle, &path, &with_owner("a", field, &value)).await.json();
+        assert_eq!(refused["code"], 422, "{refused}");
+        assert_eq!(refused["details"]["causes"][0]["field"], format!("metadata.managedFields[0].{field}"));
+        assert!(refused["message"].as_str().unwrap().ends_with(words), "{refused}");
+    }
+    // Entries that cannot be read are not heard.
+    for field in ["operation", "fieldsType"] {
+        let kept = put(&handle, &path, &with_owner("a", field, "None")).await.json();
+        assert_eq!(kept["metadata"]["managedFields"][0]["operation"], "Update", "{kept}");
+    }
+    assert_eq!(put(&handle, &path, &with_owner("a", "manager", &"x".repeat(128))).await.code, StatusCode::OK);
+}
+
+#[tokio::test]
+async fn owners_that_a_new_object_brings_along_have_short_names() {
+    let handle = testing::server().await;
+    let refused = post(&handle, MAPS, &with_owner("a", "manager", &"x".repeat(129))).await.json();
+    assert_eq!(refused["details"]["causes"][0]["field"], "metadata.managedFields[0].manager", "{refused}");
+    assert_eq!(post(&handle, MAPS, &with_owner("a", "manager", "short")).await.code, StatusCode::CREATED);
+}

@@ -27,7 +27,7 @@ use self::{
 };
 use super::encode;
 use crate::{
-    cache::{CachedObject, Change, Event, Interest, ReadError, ResourceCache, Subscription, decode_object},
+    cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription, decode_object},
     limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_rest},
     negotiate,
     response::{self, Body, Made},
@@ -335,30 +335,19 @@ impl Watch {
         }
     }
 
-    /// An event of the store's history; none of what is no object.
+    /// An event of the store's history; none where it names no object.
     ///
     /// # Errors
-    /// The object cannot be decrypted, or no longer decoded: who watches has to list, and is told why there too.
+    /// The object cannot be decrypted or decoded: who watches has to list, and is told why there too.
     fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
         let Some(pair) = &event.kv else { return Ok(None) };
         let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
-        let object = |pair: &mvccpb::KeyValue| match decode_object(
-            &self.storage.encryption,
-            self.resource.stored(),
-            key,
-            &pair.value,
-            pair.mod_revision,
-        ) {
-            Ok(object) => Ok(Some(Arc::new(object))),
-            Err(ReadError::Sealed(why)) => Err(why),
-            Err(ReadError::Malformed(_)) => Ok(None),
+        let object = |pair: &mvccpb::KeyValue| {
+            decode_object(&self.storage.encryption, self.resource.stored(), key, &pair.value, pair.mod_revision).map(Arc::new)
         };
-        let before = event.prev_kv.as_ref().map(object).transpose()?.flatten();
+        let before = event.prev_kv.as_ref().map(object).transpose()?;
         let change = if event.r#type == mvccpb::event::EventType::Put as i32 {
-            match (object(pair)?, before) {
-                (None, Some(_)) => return Err(format!("what is stored under {key:?} is no object any more")),
-                (now, before) => now.map(|now| Change::Put(now, before)),
-            }
+            Some(Change::Put(object(pair)?, before))
         } else {
             before.map(Change::Delete)
         };

@@ -1,7 +1,7 @@
 //! kube-apiserver's flags of the audit log, of which there are many.
 
 use crate::flags::Fate::{Honoured, Refused, Satisfied};
-use crate::flags::Kind::{Bool, Duration, Number, Text};
+use crate::flags::Kind::{Bool, Duration, Number, OneOf, Text};
 use crate::flags::{Flag, flag};
 
 const BATCH: &str = "events wait in a queue of ten thousand, and make no request wait";
@@ -18,7 +18,13 @@ pub const AUDIT: &[Flag] = &[
     flag("audit-log-compress", Bool, "false", Refused("old files stay as they are"), "Compress old files"),
     flag("audit-log-format", Text, "json", Refused("lines are JSON"), "Form of the lines"),
     flag("audit-log-version", Text, "audit.k8s.io/v1", Refused("there is no other"), "Version of the events"),
-    flag("audit-log-mode", Text, "blocking", Satisfied(BATCH), "Whether requests wait until they are recorded"),
+    flag(
+        "audit-log-mode",
+        OneOf(&["batch", "blocking"]),
+        "blocking",
+        Satisfied(BATCH),
+        "batch or blocking; not blocking-strict, for no request fails because it cannot be recorded",
+    ),
     flag("audit-log-batch-buffer-size", Number, "10000", Satisfied(BATCH), "Events that may wait"),
     flag("audit-log-batch-max-size", Number, "1", Satisfied(BATCH), "Events written together"),
     flag("audit-log-batch-max-wait", Duration, "0s", Satisfied(BATCH), "Longest time before they are written"),

@@ -230,7 +230,7 @@ impl Reader<'_> {
 
     /// What the flags name, or what is made where they name nothing.
     fn certificate(&mut self, advertise: IpAddr, networks: ServiceNetworks) -> Option<Pair> {
-        if self.settings.is_given("tls-cert-file") || self.settings.is_given("tls-private-key-file") {
+        if self.file("tls-cert-file").is_some() || self.file("tls-private-key-file").is_some() {
             return self.pair("tls-cert-file", "tls-private-key-file");
         }
         let folder = PathBuf::from(self.settings.text("cert-dir"));
@@ -323,6 +323,7 @@ impl Reader<'_> {
             external_address: self.external_address(),
             root: Root::new(self.settings.text("etcd-prefix")),
             only_tls13: self.settings.text("tls-min-version") == "VersionTLS13",
+            cipher_suites: self.settings.list("tls-cipher-suites"),
             audiences: self.settings.list("api-audiences"),
             former_issuers: self.settings.list("service-account-issuer").into_iter().skip(1).collect(),
             anonymous: users.anonymous.unwrap_or(of_flag),
@@ -384,7 +385,7 @@ impl Reader<'_> {
             oidc_username_prefix: text("oidc-username-prefix"),
             oidc_groups_claim: text("oidc-groups-claim"),
             oidc_groups_prefix: text("oidc-groups-prefix"),
-            oidc_required_claim: self.settings.list("oidc-required-claim"),
+            oidc_required_claim: self.settings.groups("oidc-required-claim"),
             oidc_signing_algs: self.settings.list("oidc-signing-algs"),
         };
         let own = self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();

@@ -129,8 +129,8 @@ fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String
             },
         },
         "revision" => match retention.parse::<i64>() {
-            Ok(revisions) => AutoCompaction::Revision(revisions),
-            Err(_) => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
+            Ok(revisions @ 0..) => AutoCompaction::Revision(revisions),
+            _ => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
         },
         other => return Err(format!("unknown auto-compaction-mode {other:?}")),
     };
@@ -146,29 +146,39 @@ fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String
             0
         })
     };
+    // For some flags 0 is etcd's way to say: as usual.
+    let or_usual = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
+        match positive(flag, mistakes) {
+            0 => settings.default_of(flag).parse().unwrap_or(0),
+            number => number,
+        }
+    };
     let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     // An entry holds the requests that came together: that matters to those who wait for a member to fall behind by a few of them.
     let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
-    options.flush_entries = entries(positive("snapshot-count", mistakes)).max(1);
-    options.keep_entries = entries(positive("snapshot-catchup-entries", mistakes));
+    options.flush_entries = entries(or_usual("snapshot-count", mistakes));
+    options.keep_entries = entries(or_usual("snapshot-catchup-entries", mistakes));
     options.txn_operations_max = size(positive("max-txn-ops", mistakes));
     options.request_bytes_max = size(positive("max-request-bytes", mistakes));
-    options.concurrent_streams_max = u32::try_from(positive("max-concurrent-streams", mistakes)).unwrap_or(u32::MAX);
+    options.concurrent_streams_max = u32::try_from(or_usual("max-concurrent-streams", mistakes)).unwrap_or(u32::MAX);
     options.learners_max = size(positive("max-learners", mistakes));
-    options.bcrypt_cost = u32::try_from(positive("bcrypt-cost", mistakes)).unwrap_or(10).clamp(4, 31);
+    options.bcrypt_cost =
+        u32::try_from(positive("bcrypt-cost", mistakes)).ok().filter(|cost| (4..=31).contains(cost)).unwrap_or(10);
     options.auth_token = settings.text("auth-token").to_owned();
-    options.auth_token_ttl = Duration::from_secs(positive("auth-token-ttl", mistakes));
+    options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", mistakes));
     options.quota_bytes = match settings.number("quota-backend-bytes") {
         0 => QUOTA_BYTES,
         // etcd's way to say: no bound.
         bytes => u64::try_from(bytes).unwrap_or(0),
     };
-    options.client_keep_alive = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
+    let (silence, patience) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
+    // Nobody is pinged who would have no time to answer.
+    options.client_keep_alive = (if patience.is_zero() { Duration::ZERO } else { silence }, patience);
     options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
     options.corrupt_check_interval = settings.duration("corrupt-check-time");
     let rests = settings.is_given("compaction-sleep-interval");
     if rests || settings.is_given("compaction-batch-limit") {
-        options.compaction_steps.0 = usize::try_from(settings.number("compaction-batch-limit")).unwrap_or_default().max(1);
+        options.compaction_steps.0 = size(or_usual("compaction-batch-limit", mistakes));
     }
     // Cleaning up holds up no write here: it rests only where somebody says so.
     if rests {
@@ -255,6 +265,9 @@ fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], 
         if files.ca.is_none() && !files.trusts_anyone {
             // As with etcd; somebody may have made the network such that only peers reach the port.
             tracing::warn!("without --peer-trusted-ca-file whoever reaches the port for peers is taken for one");
+        }
+        if path("client-cert-file").is_some() != path("client-key-file").is_some() {
+            return Err("--peer-client-cert-file and --peer-client-key-file must both be present or both absent".to_owned());
         }
         files.client = path("client-cert-file").zip(path("client-key-file"));
         files.common_names = settings.list("peer-cert-allowed-cn");
@@ -443,7 +456,27 @@ mod tests {
         check(&["--initial-cluster=a"], "a member is NAME=URL");
         check(&["--auto-compaction-mode=x"], "unknown auto-compaction-mode");
         check(&["--feature-gates=Nothing=true"], "unrecognized feature gate: Nothing");
+        check(&["--auto-compaction-mode=revision", "--auto-compaction-retention=-1"], "error parsing auto-compaction-retention");
         check(&["--cert-file=a"], "must both be present");
+        check(&["--peer-cert-file=c", "--peer-key-file=k", "--peer-client-cert-file=a"], "both be present or both absent");
         check(&["--initial-cluster-state=x"], "new or existing");
+    }
+
+    #[test]
+    fn zero_means_what_it_means_to_etcd() {
+        let options = given(&[
+            "--snapshot-count=0",
+            "--snapshot-catchup-entries=0",
+            "--max-concurrent-streams=0",
+            "--auth-token-ttl=0",
+            "--compaction-batch-limit=0",
+            "--bcrypt-cost=0",
+            "--grpc-keepalive-timeout=0",
+        ]);
+        let options = options.unwrap();
+        assert_eq!((options.flush_entries, options.keep_entries, options.compaction_steps.0), (10_000, 5000, 1000));
+        assert_eq!((options.concurrent_streams_max, options.auth_token_ttl.as_secs()), (u32::MAX, 300));
+        assert!(options.client_keep_alive.0.is_zero());
+        assert_eq!((options.bcrypt_cost, given(&["--bcrypt-cost=100"]).unwrap().bcrypt_cost), (10, 10));
     }
 }

@@ -55,6 +55,7 @@ fn what_is_chosen_is_honoured() {
         "--disable-admission-plugins=PodSecurity",
         "--anonymous-auth=false",
         "--event-ttl=2h",
+        "--tls-cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         "--service-node-port-range=80+1000",
         "--default-unreachable-toleration-seconds=20",
         "--etcd-compaction-interval=0",
@@ -73,6 +74,7 @@ fn what_is_chosen_is_honoured() {
     );
     assert_eq!((plan.settings.anonymous, plan.settings.event_ttl), (Anonymous::Nowhere, Duration::from_secs(7200)));
     assert_eq!((plan.settings.plugins_off, plan.settings.compaction_interval), (vec!["PodSecurity".to_owned()], Duration::ZERO));
+    assert_eq!(plan.settings.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
     assert_eq!(plan.settings.node_ports.to_string(), "80-1080");
     let named: Vec<_> =
         plan.named_certificates.iter().map(|((file, key), names)| (file.as_path(), key.as_path(), names.join(" "))).collect();
@@ -129,6 +131,7 @@ fn what_cannot_be_honoured_is_refused_with_a_sentence() {
         ("--service-account-signing-endpoint=@a..b", "must be a valid abstract socket name"),
         ("--authentication-config=/none", "--authentication-config /none: No such file"),
         ("--strict-transport-security-directives=always", "allowed values: max-age=expireTime"),
+        ("--audit-log-mode=blocking-strict", "invalid value \"blocking-strict\""),
         ("--nothing", "unknown flag: --nothing"),
     ] {
         let mistakes = given(&[argument]).err().unwrap();
@@ -144,4 +147,18 @@ fn a_certificate_of_ones_own_is_made_once() {
     std::fs::remove_dir_all(&folder).unwrap();
     assert_eq!(first, second);
     assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "its authority is in it");
+}
+
+#[test]
+fn empty_names_of_files_ask_for_a_certificate_of_ones_own() {
+    let mistakes = given(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
+    assert!(mistakes.iter().any(|mistake| mistake.starts_with("--cert-dir: ")), "{mistakes:?}");
+}
+
+#[test]
+fn a_required_claim_may_have_commas() {
+    let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
+    let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
+    let mistakes = given(&[issuer, claims].concat()).err().unwrap();
+    assert_eq!(mistakes, ["--oidc-required-claim \"c,d\": a claim is KEY=VALUE"]);
 }

@@ -1,0 +1,146 @@
+//! Further keys that a write takes or gives back in its own transaction, such as the addresses and ports of a Service.
+//!
+//! A store takes 128 operations in a list, those of the lists around it included (etcd's `--max-txn-ops`). A Service may have
+//! thousands of ports: these are written by transactions within, and compared as one range.
+
+use bytes::Bytes;
+use kontiki_api::status::Status;
+use kontiki_proto::etcdserverpb as pb;
+
+use super::{
+    Storage, keys,
+    write::{compare, delete, get, is_absent, pair, put},
+};
+use crate::addresses::Refusal;
+
+/// Keys that one list of a transaction writes.
+const WRITES_AT_ONCE: usize = 64;
+
+/// The keys of one write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Guard {
+    /// Keys that must be free, and are taken.
+    pub take: Vec<Claim>,
+    /// Keys that are given back.
+    pub release: Vec<String>,
+    /// Where those to take were seen to be free; needed for more than [`Guard::UNSEEN_MAX`] of them.
+    pub seen: Option<Seen>,
+}
+
+/// A key that is taken, and what stands there from then on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    /// The key.
+    pub key: String,
+    /// The value.
+    pub value: Bytes,
+    /// What is told if somebody else has it; nothing, if another key would do as well.
+    pub refusal: Option<Refusal>,
+}
+
+/// A look at all keys below a prefix. The write fails if any has come there since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seen {
+    /// What the keys begin with.
+    pub prefix: &'static str,
+    /// The store's revision at the look.
+    pub revision: i64,
+}
+
+impl Seen {
+    fn is_still_so(self) -> pb::Compare {
+        let next = pb::compare::TargetUnion::CreateRevision(self.revision + 1);
+        let of_one = compare(self.prefix, pb::compare::CompareTarget::Create, next);
+        pb::Compare { result: pb::compare::CompareResult::Less as i32, range_end: keys::range_end(self.prefix), ..of_one }
+    }
+
+    fn ask_for_newcomer(self) -> pb::RequestOp {
+        let range = pb::RangeRequest {
+            key: Bytes::from_static(self.prefix.as_bytes()),
+            range_end: keys::range_end(self.prefix),
+            min_create_revision: self.revision + 1,
+            limit: 1,
+            ..pb::RangeRequest::default()
+        };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
+    }
+}
+
+impl Guard {
+    /// Keys that one write can take without a look at them before.
+    pub const UNSEEN_MAX: usize = 32;
+
+    /// The claims that are compared one by one.
+    fn unseen(&self) -> impl Iterator<Item = &Claim> {
+        self.take.iter().filter(|claim| !self.seen.is_some_and(|seen| claim.key.starts_with(seen.prefix)))
+    }
+}
+
+impl Storage {
+    /// A claim that is an object is stored as objects of its resource are.
+    pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
+        request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::is_still_so)));
+        let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
+        for claim in &guard.take {
+            let value = match self.caches.resource_of(&claim.key) {
+                Some(resource) => self.seal(resource, &claim.key, claim.value.clone())?,
+                None => claim.value.clone(),
+            };
+            writes.push(put(&claim.key, value, 0));
+        }
+        writes.extend(guard.release.iter().map(|key| delete(key)));
+        request.success.extend(bundled(writes));
+        Ok(())
+    }
+}
+
+/// Writes, many of them in transactions within.
+fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
+    if writes.len() <= WRITES_AT_ONCE {
+        return writes;
+    }
+    let within = |some: &[pb::RequestOp]| {
+        let inner = pb::TxnRequest { success: some.to_vec(), ..pb::TxnRequest::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(inner)) }
+    };
+    writes.chunks(WRITES_AT_ONCE).map(within).collect()
+}
+
+/// Asks a transaction that fails for the object, and for what may have been in the way of its claims.
+pub(super) fn ask_for_taken(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
+    request.failure.push(get(key));
+    request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::ask_for_newcomer)));
+}
+
+/// What is to be told of the keys that [`ask_for_taken`] has found taken.
+pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<Refusal> {
+    let answers = answer.responses.iter().skip(1);
+    let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());
+    taken.filter_map(|(claim, _)| claim.refusal.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_api::{registry, resources::CONFIG_MAPS};
+    use serde_json::json;
+
+    use super::*;
+    use crate::{storage::Written, testing};
+
+    #[tokio::test]
+    async fn keys_that_were_seen_free_are_not_taken_once_somebody_has_come_there() {
+        let handle = testing::server().await;
+        let (storage, resource) = (&handle.server().storage, registry::of(&CONFIG_MAPS).unwrap());
+        let create = async |name: &str, revision: i64| {
+            let object = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"namespace": "default", "name": name}});
+            let claim = |number: usize| Claim { key: format!("/registry/seats/{number}"), ..Claim::default() };
+            let seen = Some(Seen { prefix: "/registry/seats/", revision });
+            let guard = Guard { take: (0..200).map(claim).collect(), release: Vec::new(), seen };
+            storage.create(resource, &storage.prepare(resource, object).await.unwrap(), &guard, &[]).await.unwrap()
+        };
+        let looked = storage.kv.read_index().await.unwrap();
+        assert!(matches!(create("first", looked).await, Some(Written::Stored(_))));
+        assert!(matches!(create("second", looked).await, Some(Written::Taken(_))));
+    }
+}
