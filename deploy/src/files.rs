@@ -32,7 +32,9 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
     fs::create_dir_all(folder).with_context(|| format!("create folder {}", folder.display()))?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || -> std::io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+        // The folder may be a user's: a link that lies there must not lead root to another file. What cannot go fails below.
+        let _ = fs::remove_file(&temporary);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         if let Some((user, group)) = owner {
             fchown(&file, Some(user), Some(group))?;
         }
@@ -80,5 +82,16 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, SECRET);
         write_atomically(&path, b"two", SECRET).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"two");
+    }
+
+    #[test]
+    fn a_link_in_the_place_of_the_temporary_file_is_not_followed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, other) = (folder.path().join("config"), folder.path().join("other"));
+        fs::write(&other, "somebody else's").unwrap();
+        std::os::unix::fs::symlink(&other, folder.path().join(format!("config.{}.tmp", std::process::id()))).unwrap();
+        write_atomically(&path, b"key", SECRET).unwrap();
+        assert_eq!(fs::read_to_string(&other).unwrap(), "somebody else's");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "key");
     }
 }

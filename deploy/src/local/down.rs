@@ -1,14 +1,11 @@
 //! Removes a local cluster and everything that it left on the host, however it ended.
 
-use std::{fs, time::Duration};
+use std::{fs, io::ErrorKind, time::Duration};
 
 use anyhow::{Context, Result};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal;
 
-use super::{cgroup, kubelet_folder, link, lock, mounts, paths::Paths, provision, supervisor};
+use super::{cgroup, kubelet_folder, link, lock, mounts, paths::Paths, provision, supervisor, trouble};
 use crate::kubeconfig;
 
 /// How long the supervisor may take to end by itself.
@@ -18,18 +15,92 @@ const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
 pub fn run(name: &str, keep_data: bool) -> Result<()> {
     let paths = Paths::new(name)?;
     let _lock = lock::take(&paths)?;
-    if let Some(pid) = supervisor::running(&paths)? {
-        kill(Pid::from_raw(pid), Signal::SIGTERM).context("ask the supervisor to end")?;
-        supervisor::wait_until_gone(&paths, SUPERVISOR_DEADLINE);
-    }
+    end_supervisor(&paths, SUPERVISOR_DEADLINE)?;
     cgroup::destroy(&paths.cgroup())?;
     link::remove(&paths.link())?;
     mounts::remove_places(&paths);
     kubelet_folder::leave(&paths);
     let context = provision::read_shape(&paths).map_or_else(|_| format!("kontiki-{name}"), |shape| shape.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
-    if !keep_data && paths.root().exists() {
-        fs::remove_dir_all(paths.root()).with_context(|| format!("remove {}", paths.root().display()))?;
+    if keep_data { Ok(()) } else { remove_data(&paths) }
+}
+
+/// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.
+fn end_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        if let Some(pid) = supervisor::running(paths)? {
+            trouble::send(pid, signal).context("end the supervisor")?;
+            supervisor::wait_until_gone(paths, deadline);
+        }
     }
     Ok(())
+}
+
+/// Removes what is the cluster's, and its folder unless more lies there: the user says where clusters lie, and may have a
+/// folder of the same name.
+fn remove_data(paths: &Paths) -> Result<()> {
+    for part in paths.parts() {
+        let removed = if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
+        if let Err(error) = removed
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error).with_context(|| format!("remove {}", part.display()));
+        }
+    }
+    if let Err(error) = fs::remove_dir(paths.root())
+        && error.kind() != ErrorKind::NotFound
+    {
+        eprintln!("{} stays: {error}", paths.root().display());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::{
+        collections::BTreeMap,
+        fs::File,
+        io::Read,
+        os::unix::process::ExitStatusExt,
+        process::{Command, Stdio},
+    };
+
+    use nix::fcntl::{Flock, FlockArg};
+
+    use super::*;
+    use crate::shape::{IpFamily, Shape};
+
+    #[test]
+    fn all_of_a_cluster_goes_and_nothing_else() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = Paths::below(folder.path(), "c").unwrap();
+        let shape =
+            Shape { name: "c".into(), servers: 1, agents: 0, port: 1, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() };
+        provision::provision(&paths, &shape, None, &lock::take(&paths).unwrap()).unwrap();
+        let mine = paths.root().join("notes");
+        for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {
+            fs::write(file, "x").unwrap();
+        }
+        remove_data(&paths).unwrap();
+        assert!(mine.exists());
+        assert_eq!(fs::read_dir(paths.root()).unwrap().count(), 1);
+        fs::remove_file(mine).unwrap();
+        remove_data(&paths).unwrap();
+        assert!(!paths.root().exists());
+    }
+
+    #[test]
+    fn a_supervisor_that_does_not_hear_is_killed() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = Paths::below(folder.path(), "c").unwrap();
+        fs::create_dir(paths.root()).unwrap();
+        let script = "trap '' TERM; echo; read line";
+        let mut deaf = Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        deaf.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        fs::write(paths.supervisor_lock(), deaf.id().to_string()).unwrap();
+        let _held = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockExclusiveNonblock).unwrap();
+        end_supervisor(&paths, Duration::ZERO).unwrap();
+        assert_eq!(deaf.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
+    }
 }

@@ -62,6 +62,12 @@ impl Paths {
         &self.root
     }
 
+    /// All that a cluster keeps in its folder, each before what it was made from.
+    #[must_use]
+    pub fn parts(&self) -> [PathBuf; 6] {
+        [self.nodes(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.shape()]
+    }
+
     /// File that is locked while the cluster is started or removed.
     #[must_use]
     pub fn lock(&self) -> PathBuf {
@@ -92,10 +98,16 @@ impl Paths {
         self.root.join("supervisor.log")
     }
 
+    /// Folder of all nodes.
+    #[must_use]
+    pub fn nodes(&self) -> PathBuf {
+        self.root.join("nodes")
+    }
+
     /// Folder of a node: `etc`, `lib`, `log` and `init.pid` lie in it.
     #[must_use]
     pub fn node(&self, node: &str) -> PathBuf {
-        self.root.join("nodes").join(node)
+        self.nodes().join(node)
     }
 
     /// Settings and keys of a node; seen as `/etc/kontiki` by the node.

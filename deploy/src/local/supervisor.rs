@@ -85,7 +85,8 @@ pub fn running(paths: &Paths) -> Result<Option<i32>> {
     };
     let mut text = String::new();
     file.read_to_string(&mut text).context("read the supervisor's lock file")?;
-    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+    // Shared: another one who looks must not be taken for the supervisor, whose number may be any process's by now.
+    match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(_) => Ok(None),
         Err(_) => Ok(text.trim().parse().ok()),
     }
@@ -221,4 +222,22 @@ async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child
     tokio::task::spawn_blocking(move || cgroup::destroy(&group)).await.context("stop the node")??;
     child.wait().await.context("wait for the node")?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn somebody_else_who_looks_is_no_supervisor() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = Paths::below(folder.path(), "c").unwrap();
+        fs::create_dir(paths.root()).unwrap();
+        let held = take_lock(&paths).unwrap();
+        assert_eq!(running(&paths).unwrap(), i32::try_from(std::process::id()).ok());
+        drop(held);
+        let _looks = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockSharedNonblock).unwrap();
+        assert_eq!(running(&paths).unwrap(), None);
+    }
 }

@@ -116,7 +116,7 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
     })
     .context("ask the servers")?;
     if ready < count {
-        let nodes = paths.root().join("nodes");
+        let nodes = paths.nodes();
         bail!("{ready} of {count} servers were ready after {DEADLINE:?}; their logs lie below {}", nodes.display());
     }
     Ok(())
@@ -165,7 +165,7 @@ fn wait_nodes(paths: &Paths, shape: &Shape, progress: &ProgressBar) -> Result<()
     })
     .context("ask for the nodes")?;
     if ready < count {
-        let nodes = paths.root().join("nodes");
+        let nodes = paths.nodes();
         bail!("{ready} of {count} nodes were Ready after {DEADLINE:?}; their logs lie below {}", nodes.display());
     }
     Ok(())
