@@ -41,6 +41,7 @@ SIMULATION = @$(WITH_ROCKSDB) && $(TESTS) --quiet --features kontiki-store/simul
 # Then mistakes made on purpose: each must be found by a check that it names.
 simulation: setup
 	$(SIMULATION) --seeds 200
+	$(SIMULATION) --leases
 	$(SIMULATION) --mutations
 
 simulate: setup

@@ -69,6 +69,17 @@ fn imports_point_one_way() {
 }
 
 #[test]
+fn only_the_seam_names_openraft() {
+    let is_outside = |name: &str| name.contains("/src/") && !name.starts_with("store/src/raft/") && !name.ends_with("/tests.rs");
+    for (name, text) in sources().into_iter().filter(|(name, _)| is_outside(name)) {
+        let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        // A filter of the log names a module, and uses nothing of it.
+        let code = production.replace("openraft::raft::raft_inner=off", "");
+        assert!(!code.contains("openraft::"), "{name} names openraft, which is for store/src/raft");
+    }
+}
+
+#[test]
 fn every_file_opens_with_what_it_is_for() {
     let without: Vec<_> = sources().into_iter().filter(|(_, text)| !text.starts_with("//!")).map(|(name, _)| name).collect();
     assert!(without.is_empty(), "no head: {without:?}");

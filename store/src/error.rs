@@ -349,11 +349,73 @@ mod tests {
         assert_eq!(Error::from_message("else"), Error::Internal("else".to_owned()));
     }
 
+    /// What clients of etcd compare, in the order of [`Error::NAMED`].
+    const OF_ETCD: [(Code, &str); 55] = [
+        (Code::InvalidArgument, "etcdserver: key is not provided"),
+        (Code::InvalidArgument, "etcdserver: key not found"),
+        (Code::InvalidArgument, "etcdserver: value is provided"),
+        (Code::InvalidArgument, "etcdserver: lease is provided"),
+        (Code::InvalidArgument, "etcdserver: too many operations in txn request"),
+        (Code::InvalidArgument, "etcdserver: duplicate key given in txn request"),
+        (Code::InvalidArgument, "etcdserver: invalid sort option"),
+        (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
+        (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision"),
+        (Code::NotFound, "etcdserver: requested lease not found"),
+        (Code::FailedPrecondition, "etcdserver: lease already exists"),
+        (Code::OutOfRange, "etcdserver: too large lease TTL"),
+        (Code::InvalidArgument, "etcdserver: request is too large"),
+        (Code::ResourceExhausted, "etcdserver: too many requests"),
+        (Code::Unavailable, "etcdserver: no leader"),
+        (Code::FailedPrecondition, "etcdserver: not leader"),
+        (Code::Unavailable, "etcdserver: leader changed"),
+        (Code::Unavailable, "etcdserver: request timed out"),
+        (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure"),
+        (Code::Unavailable, "etcdserver: request timed out, possibly due to connection lost"),
+        (Code::Unavailable, "etcdserver: request timed out, waiting for the applied index took too long"),
+        (Code::Unavailable, "etcdserver: server stopped"),
+        (Code::DataLoss, "etcdserver: corrupt cluster"),
+        (Code::NotFound, "etcdserver: member not found"),
+        (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
+        (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+        (Code::FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members"),
+        (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
+        (Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader"),
+        (Code::FailedPrecondition, "etcdserver: too many learner members in cluster"),
+        (Code::Unavailable, "etcdserver: unhealthy cluster"),
+        (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
+        (Code::FailedPrecondition, "etcdserver: rpc not supported for learner"),
+        (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        (Code::InvalidArgument, "etcdserver: wrong downgrade target version format"),
+        (Code::InvalidArgument, "etcdserver: invalid downgrade target version"),
+        (Code::FailedPrecondition, "etcdserver: no inflight downgrade job"),
+        (Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
+        (Code::FailedPrecondition, "etcdserver: root user does not exist"),
+        (Code::FailedPrecondition, "etcdserver: root user does not have root role"),
+        (Code::FailedPrecondition, "etcdserver: user name already exists"),
+        (Code::InvalidArgument, "etcdserver: user name is empty"),
+        (Code::FailedPrecondition, "etcdserver: user name not found"),
+        (Code::FailedPrecondition, "etcdserver: role name already exists"),
+        (Code::FailedPrecondition, "etcdserver: role name not found"),
+        (Code::InvalidArgument, "etcdserver: role name is empty"),
+        (Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password"),
+        (Code::Unknown, "auth: authentication failed, password was given for no password user"),
+        (Code::InvalidArgument, "etcdserver: permission not given"),
+        (Code::PermissionDenied, "etcdserver: permission denied"),
+        (Code::FailedPrecondition, "etcdserver: role is not granted to the user"),
+        (Code::FailedPrecondition, "etcdserver: permission is not granted to the role"),
+        (Code::Unauthenticated, "etcdserver: invalid auth token"),
+        (Code::InvalidArgument, "etcdserver: invalid auth management"),
+        (Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+    ];
+
     #[test]
-    fn codes_are_those_of_etcd() {
-        assert_eq!(Error::Compacted.code(), Code::OutOfRange);
-        assert_eq!(Error::LeaseNotFound.code(), Code::NotFound);
-        assert_eq!(Error::EmptyKey.code(), Code::InvalidArgument);
-        assert_eq!(Error::NoLeader.code(), Code::Unavailable);
+    fn codes_and_messages_are_those_of_etcd() {
+        // That one is said between members alone.
+        let told: Vec<Status> =
+            Error::NAMED.into_iter().filter(|error| *error != Error::MemberRemoved).map(Status::from).collect();
+        assert_eq!(told.len(), OF_ETCD.len());
+        for (status, expected) in told.iter().zip(OF_ETCD) {
+            assert_eq!((status.code(), status.message()), expected);
+        }
     }
 }

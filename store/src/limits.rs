@@ -46,8 +46,12 @@ pub const CLIENT_HEADERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Bytes of the log's newest entries that stay in memory for followers and for apply.
 pub const LOG_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Writes that wait for the log's thread.
-pub const LOG_COMMANDS_MAX: usize = 1024;
+/// Writes that wait for the log's thread: more than come in ten seconds.
+pub const LOG_COMMANDS_MAX: usize = 256 * 1024;
+
+/// Their bytes. Beyond either limit consensus stands still, heartbeats too: there is room for what a busy leader commits
+/// with its followers while its own disk stalls for ten seconds.
+pub const LOG_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Bytes of one segment of the log: small beside what a member keeps, large beside a write.
 pub const LOG_SEGMENT_BYTES: usize = 8 * 1024 * 1024;

@@ -2,12 +2,19 @@
 #![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use pb::alarm_request::AlarmAction;
+use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 use pb::response_op::Response;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 #[path = "common/alone.rs"]
 mod alone;
@@ -131,4 +138,59 @@ async fn browsers_are_told_whose_pages_may_call() {
     assert_eq!(ask("OPTIONS", "/v3/kv/range", "http://a:1").await, (true, true));
     assert_eq!(ask("GET", "/version", "http://a:1").await, (true, true));
     assert_eq!(ask("GET", "/version", "http://b:1").await, (true, false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_hash_follow_writes_and_defragmenting_changes_no_key() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member_with(&folder, |options| options.quota_bytes = 1 << 30).await;
+    let mut client = MaintenanceClient::new(alone::channel(&member).await);
+    let mut hashes = Vec::new();
+    for value in ["a", "b"] {
+        member.put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).await.unwrap();
+        hashes.push(client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash);
+    }
+    assert_ne!(hashes[0], hashes[1]);
+    client.defragment(pb::DefragmentRequest {}).await.unwrap();
+    assert_eq!(client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash, hashes[1]);
+    let status = client.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert!(status.version.starts_with("3.6.") && !status.is_learner, "{status:?}");
+    assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use > 0, "{status:?}");
+    assert_eq!(status.db_size_quota, 1 << 30);
+    let header = status.header.unwrap();
+    assert_eq!((header.member_id, header.revision), (member.member_id(), 3));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reflection_names_the_services_and_describes_their_methods() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member(&folder).await;
+    let mut client = ServerReflectionClient::new(alone::channel(&member).await);
+    let questions = [MessageRequest::ListServices(String::new()), MessageRequest::FileContainingSymbol("etcdserverpb.KV".into())];
+    let questions = questions.map(|question| ServerReflectionRequest { host: String::new(), message_request: Some(question) });
+    let mut answers = within(client.server_reflection_info(futures::stream::iter(questions))).await.unwrap().into_inner();
+    let answer = within(answers.message()).await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::ListServicesResponse(listed)) = &answer else { panic!("{answer:?}") };
+    for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"].map(|name| format!("etcdserverpb.{name}")) {
+        assert!(listed.service.iter().any(|service| service.name == name), "{name} is missing in {listed:?}");
+    }
+    let answer = within(answers.message()).await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::FileDescriptorResponse(files)) = &answer else { panic!("{answer:?}") };
+    assert!(String::from_utf8_lossy(&files.file_descriptor_proto[0]).contains(".etcdserverpb.DeleteRangeRequest"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_are_bounded_as_the_options_say() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member_with(&folder, |options| (options.txn_operations_max, options.request_bytes_max) = (2, 2000)).await;
+    let mut client = KvClient::new(alone::channel(&member).await);
+    let put =
+        |key: u8, bytes: usize| pb::PutRequest { key: vec![key].into(), value: vec![0; bytes].into(), ..Default::default() };
+    let operation = |key: u8| pb::RequestOp { request: Some(Request::RequestPut(put(key, 1))) };
+    let txn = |puts: u8| pb::TxnRequest { success: (1..=puts).map(operation).collect(), ..Default::default() };
+    client.txn(txn(2)).await.unwrap();
+    assert_eq!(client.txn(txn(3)).await.unwrap_err().message(), Error::TooManyOps.to_string());
+    client.put(put(1, 1900)).await.unwrap();
+    assert_eq!(client.put(put(1, 2001)).await.unwrap_err().message(), Error::RequestTooLarge.to_string());
+    assert_eq!(member.revision(), 3, "what is refused is not stored");
 }

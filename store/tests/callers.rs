@@ -10,8 +10,11 @@ use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
 use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{ClusterState, Options, Service};
+use pb::cluster_client::ClusterClient;
+use pb::maintenance_client::MaintenanceClient;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tonic::transport::Channel;
 
 mod common;
 use common::{Running, own_address};
@@ -193,4 +196,75 @@ async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
         }
     };
     tokio::time::timeout(DEADLINE, Box::pin(removing)).await.expect("the member is neither there nor gone");
+}
+
+/// A client's connection to the member at an address.
+async fn channel(ip: IpAddr) -> Channel {
+    Channel::from_shared(format!("http://{ip}:2379")).unwrap().connect().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_called_where_an_update_says_that_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let [first, wrong, right] = [own_address(), own_address(), own_address()];
+    let url = |ip: IpAddr| format!("http://{ip}:2380");
+    let options = |name: &str, ip: IpAddr| {
+        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        options.initial_cluster = vec![("a".to_owned(), url(first))];
+        // So that the first one leads throughout.
+        options.election = (DEADLINE, 2 * DEADLINE);
+        options
+    };
+    let updating = async {
+        let a = Running(Service::start(options("a", first)).await.unwrap());
+        a.ready().await.unwrap();
+        let id = a.member_add(vec![url(wrong)], true, 1).await.unwrap().id;
+        let mut client = ClusterClient::new(channel(first).await);
+        let update = |id: u64, url: String| pb::MemberUpdateRequest { id, peer_ur_ls: vec![url] };
+        for (request, refusal) in [
+            (update(id, url(first)), Error::PeerUrlExists),
+            (update(id, "nowhere".to_owned()), Error::MemberBadUrls),
+            (update(0, url(right)), Error::MemberNotFound),
+        ] {
+            assert_eq!(client.member_update(request).await.unwrap_err().message(), refusal.to_string());
+        }
+        let members = client.member_update(update(id, url(right))).await.unwrap().into_inner().members;
+        let moved = members.iter().find(|member| member.id == id).unwrap();
+        assert_eq!(moved.peer_ur_ls, [url(right)]);
+        assert!(moved.is_learner);
+        let mut joining = Options { initial_cluster_state: ClusterState::Existing, ..options("b", right) };
+        joining.initial_cluster.push(("b".to_owned(), url(right)));
+        let b = Running(Service::start(joining).await.unwrap());
+        b.ready().await.unwrap();
+        assert_eq!(b.member_id(), id);
+    };
+    tokio::time::timeout(DEADLINE, Box::pin(updating)).await.expect("the leader calls where the member was");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_alone_hands_over_and_only_to_a_member() {
+    let cluster = Cluster::start(&[]).await;
+    let ask = async |member: usize, target_id: u64| {
+        let mut client = MaintenanceClient::new(channel(cluster.places[member]).await);
+        client.move_leader(pb::MoveLeaderRequest { target_id }).await.map(drop).map_err(|status| status.message().to_owned())
+    };
+    let refused = |error: Error| Err::<(), String>(error.to_string());
+    // An election may come between any two questions: then all are asked again.
+    let moving = async {
+        loop {
+            cluster.write(0).await;
+            let Some(leader) = cluster.leader(0) else { continue };
+            let next = (leader + 1) % 3;
+            let id = cluster.members[next].member_id();
+            if ask(next, id).await == refused(Error::NotLeader)
+                && ask(leader, 1).await == refused(Error::BadLeaderTransferee)
+                && ask(leader, id).await.is_ok()
+                && ask(leader, id).await == refused(Error::NotLeader)
+                && ask(next, id).await.is_ok()
+            {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(2 * DEADLINE, Box::pin(moving)).await.expect("leadership does not move as it is asked to");
 }

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
+use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
+use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Options, Service, StartError};
+use kontiki_store::{ClusterState, Options, Service, StartError};
 
 mod common;
 #[path = "common/members.rs"]
@@ -296,4 +298,65 @@ async fn a_member_that_compares_itself_with_others_starts_before_them() {
         options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
     }
     Running(Service::start(options).await.expect("it waits for nobody"));
+}
+
+/// Does something again until it has worked: a leader may change at any moment.
+async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
+    let trying = async {
+        while !has_worked().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, Box::pin(trying)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    let places = [own_address(), own_address(), own_address(), own_address()];
+    let (name, url) = (|number: usize| format!("m{number}"), |number: usize| format!("http://{}:2380", places[number]));
+    let of = |number: usize, cluster: [usize; 3]| Options {
+        name: name(number),
+        initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
+        // Otherwise no member is added before the others have answered for seconds.
+        strict_reconfig_check: false,
+        ..options(&folder.path().join(name(number)), places[number])
+    };
+    let start = async |options: Options| Running(Box::pin(Service::start(options)).await.unwrap());
+    let first = start(of(0, [0, 1, 2])).await;
+    let others = [start(of(1, [0, 1, 2])).await, start(of(2, [0, 1, 2])).await];
+    // Too few for tables to be merged, which would find the damage sooner.
+    for number in 0..KEYS / 4 {
+        until(async || first.put(put(number)).await.is_ok()).await;
+    }
+    first.defragment().await.unwrap();
+    let (gone, data) = (first.member_id(), folder.path().join(name(0)));
+    drop(first);
+    closed(&data).await;
+    damage_a_value(&data);
+    let all = || pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
+    let damaged = start(of(0, [0, 1, 2])).await;
+    damaged.range(all()).await.unwrap_err();
+    tokio::time::timeout(DEADLINE, damaged.failed()).await.expect("a damaged member goes on");
+    drop(damaged);
+
+    // An answer may be lost: what was done is refused the next time.
+    until(async || others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)).await;
+    until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)).await;
+    until(async || others.iter().all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))).await;
+    let new = start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
+    // Only a voter can lead.
+    until(async || {
+        for member in [&others[0], &others[1], &new] {
+            if member.move_leader(new.member_id()).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    })
+    .await;
+    until(async || new.put(put(KEYS / 4)).await.is_ok()).await;
+    let found: Vec<_> = new.range(all()).await.unwrap().kvs.iter().map(|kv| kv.value.to_vec()).collect();
+    assert_eq!(found, (0..=KEYS / 4).map(value).collect::<Vec<_>>());
+    assert_eq!(new.members().len(), 3);
 }

@@ -6,13 +6,12 @@
 
 use bytes::{Buf, Bytes};
 use kontiki_proto::kontiki::store::v1 as wire_pb;
-use openraft::EntryPayload;
 use prost::Message;
 use wire_pb::auth_change::Change;
 use wire_pb::proposal::Operation;
 
 use super::wal;
-use crate::raft::types::{Batch, Entry, LeaderId, LogId};
+use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
 
 /// Who asks, as it stands in etcd's log (`etcdserverpb.RequestHeader`).
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -51,7 +50,7 @@ pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
     if let Some(last) = log.entries.last().map(|last| log_id(last.index))
         && found.last().is_none_or(|found| found.log_id != last)
     {
-        found.push(Entry { log_id: last, payload: EntryPayload::Blank });
+        found.push(Entry { log_id: last, payload: Payload::Blank });
     }
     Ok(found)
 }
@@ -72,7 +71,7 @@ fn effect(entry: &wal::Entry) -> Effect {
         ..Default::default()
     };
     let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
-    Effect::Some(Box::new(Entry { log_id: log_id(entry.index), payload: EntryPayload::Normal(Batch(batch.into())) }))
+    Effect::Some(Box::new(Entry { log_id: log_id(entry.index), payload: Payload::Normal(Batch(batch.into())) }))
 }
 
 /// Before everything that the new log has.

@@ -10,11 +10,10 @@ use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use openraft::EntryPayload;
 use prost::Message;
 
 use super::wal::{self, ENTRY, METADATA, SNAPSHOT};
-use crate::raft::types::Entry;
+use crate::raft::types::{Entry, Payload};
 use crate::state::store::Identity;
 
 /// Bytes of a segment: etcd's own figure.
@@ -158,7 +157,7 @@ impl Transcript {
     /// They cannot be written. What comes after them would not be a beginning any more.
     pub fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
         for entry in entries {
-            let EntryPayload::Normal(batch) = &entry.payload else { continue };
+            let Payload::Normal(batch) = &entry.payload else { continue };
             for (place, proposal) in (0..).zip(Batch::decode(batch.0.clone())?.proposals) {
                 let id = entry.log_id.index << PLACE_BITS | place;
                 if id > self.at.request
@@ -305,7 +304,7 @@ mod tests {
         };
         let batch = wire_pb::Batch { proposals: keys.iter().map(put).collect() };
         let log_id = LogId { leader_id: LeaderId { term: 2, node_id: 8 }, index };
-        Entry { log_id, payload: EntryPayload::Normal(types::Batch(batch.encode_to_vec().into())) }
+        Entry { log_id, payload: Payload::Normal(types::Batch(batch.encode_to_vec().into())) }
     }
 
     /// The keys that etcd's reader would find: it goes on as long as no index is missing.

@@ -107,7 +107,23 @@ mod tests {
         let equal =
             RangeRequest { sort_target: SortTarget::Version as i32, sort_order: SortOrder::Descend as i32, ..request.clone() };
         assert_eq!(keys(&equal), ("abc".to_owned(), false), "equal ones stay in key order");
+        assert_eq!(keys(&RangeRequest { max_mod_revision: 5, ..request.clone() }), ("bc".to_owned(), false));
+        assert_eq!(keys(&RangeRequest { min_create_revision: 2, ..request.clone() }), ("ab".to_owned(), false));
         let bounded = RangeRequest { min_mod_revision: 3, max_create_revision: 2, ..request };
         assert_eq!(keys(&bounded), ("c".to_owned(), false));
+    }
+
+    #[test]
+    fn a_scan_stops_at_the_limit_only_without_bounds_of_revisions() {
+        let plain = || RangeRequest { limit: 2, ..Default::default() };
+        assert_eq!((plain_limit(&plain()), scan_limit(&plain())), (Some(2), Some(3)));
+        for bounded in [
+            RangeRequest { min_mod_revision: 1, ..plain() },
+            RangeRequest { max_mod_revision: 1, ..plain() },
+            RangeRequest { min_create_revision: 1, ..plain() },
+            RangeRequest { max_create_revision: 1, ..plain() },
+        ] {
+            assert_eq!((plain_limit(&bounded), scan_limit(&bounded)), (None, None), "{bounded:?}");
+        }
     }
 }

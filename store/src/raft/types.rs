@@ -59,6 +59,8 @@ pub type LeaderId = openraft::type_config::alias::CommittedLeaderIdOf<Config>;
 pub type Vote = openraft::type_config::alias::VoteOf<Config>;
 /// A log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Config>;
+/// What an entry carries.
+pub type Payload = openraft::EntryPayload<Batch, u64, Peer>;
 /// Members and voters.
 pub type Membership = openraft::Membership<u64, Peer>;
 /// Members and voters, with where that stands in the log.

@@ -4,9 +4,6 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
-use openraft::async_runtime::WatchReceiver;
-use openraft::errors::ClientWriteError;
-use openraft::impls::ProgressResponder;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +21,7 @@ use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::kv::Leadership;
 use crate::metrics::Metrics;
+use crate::raft::engine::{ClientWriteError, ProgressResponder, WatchReceiver};
 use crate::raft::framed::questions::{Answer, Question, Unanswered};
 use crate::raft::log::LogStore;
 use crate::raft::network::Network;

@@ -15,12 +15,12 @@ use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::limits::PROPOSAL_TIMEOUT;
 use crate::metrics::served::Counted;
+use crate::raft::engine::WatchReceiver;
 use crate::raft::types::Peer;
 use crate::state::apply::{Decided, Outcome};
 use crate::state::compact::Pace;
 use crate::state::store::State;
 use crate::watch::{History, Watch};
-use openraft::async_runtime::WatchReceiver;
 
 /// The way to a member; clones share it.
 #[derive(Clone)]

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::core::Core;
 use crate::fault::{self, Mistake};
+use crate::limits::LEASE_TTL_SECONDS_MIN;
 use crate::raft::types::LeaderId;
 
 /// How often deadlines are looked at: etcd's 500 ms.
@@ -80,6 +81,14 @@ impl Lessor {
         deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
     }
 
+    /// Leaves each lease at least the time of the shortest one. What is over stays so: its end may be on its way through the log.
+    fn spare(&self, now: Instant) {
+        let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
+        for deadline in self.deadlines.lock().values_mut().filter(|deadline| **deadline > now) {
+            *deadline = earliest.max(*deadline);
+        }
+    }
+
     /// What a new leader should know of long leases: those of which a part is over, in as many notes as that takes.
     pub fn checkpoints(&self, leases: &[(Grant, i64, i64)], now: Instant) -> Vec<LeaseCheckpoint> {
         let deadlines = self.deadlines.lock();
@@ -124,6 +133,11 @@ pub async fn run(core: Arc<Core>) {
         let Some(leader) = core.leader().filter(|leader| leader.node_id == core.member_id) else { continue };
         if core.lessor.begin(leader) {
             noted = Instant::now();
+        }
+        if core.leadership.borrow().leader_id.is_none() {
+            // No quorum answers, as when its disks stall. Holders are told that nobody leads, and cannot renew; and this
+            // member may go on without the election after which their time would begin anew.
+            core.lessor.spare(Instant::now());
         }
         for (id, granted) in core.lessor.expired(&core.state.leases(), Instant::now()) {
             let core = core.clone();
@@ -223,6 +237,16 @@ mod tests {
         assert_eq!((lessor.time((1, 7), 5, 5, false), lessor.time((1, 7), 5, 5, true)), (Some(0), None));
         assert!(lessor.begin(LeaderId { term: 2, node_id: 1 }));
         assert_eq!(lessor.time((1, 7), 5, 5, true), Some(5), "a new leader begins anew");
+    }
+
+    #[test]
+    fn leases_are_spared_unless_they_are_over_or_have_time_enough() {
+        let (lessor, now) = (Lessor::default(), Instant::now());
+        let leases = [((1, 7), 4, 4), ((2, 7), 5, 5), ((3, 7), 60, 60)];
+        lessor.expired(&leases, now);
+        lessor.spare(now + seconds(4));
+        let over = |after| lessor.expired(&leases, now + seconds(after)).len();
+        assert_eq!([4, 5, 6, 59, 60].map(over), [1, 1, 2, 2, 3]);
     }
 
     #[test]

@@ -8,9 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_proto::kontiki::store::v1 as wire_pb;
-use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Instant as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use wire_pb::change_membership_request::Change;
@@ -20,6 +17,7 @@ use super::members::{self, Known};
 use super::read_index;
 use crate::error::Error;
 use crate::limits::PROPOSAL_TIMEOUT;
+use crate::raft::engine::{ChangeMembers, ChangeMembershipError, ClientWriteError, Instant as _, RaftError, WatchReceiver};
 use crate::raft::types::{Config, Membership, Peer};
 use crate::raft::wire;
 

@@ -5,21 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kontiki_proto::kontiki::store::v1 as wire_pb;
-use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant as _, ServerState, SnapshotPolicy};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use wire_pb::peer_server::PeerServer;
 
 use super::core::Core;
-use super::options::Options;
 use super::start::{Queues, StartError};
 use super::{buffers, callers, compactor, corruption, heard, identity, lessor, membership, propose, quota, read_index};
 use crate::auth::Caller;
-use crate::fault::{self, Mistake};
 use crate::kv::Leadership;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
+use crate::raft::engine::{self, Instant as _, ServerState, WatchReceiver};
 use crate::raft::framed;
 use crate::raft::machine::Machine;
 use crate::raft::server::PeerService;
@@ -31,31 +28,6 @@ use crate::tls::{self, Connection};
 
 /// How often counters of the log are brought up to date while nobody reads them.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
-
-fn config(options: &Options) -> Result<openraft::Config, StartError> {
-    let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let config = openraft::Config {
-        cluster_name: "kontiki".to_owned(),
-        // How long a heartbeat's answer counts. Members may be further apart than heartbeats, which `beat` sends.
-        heartbeat_interval: milliseconds(options.election.0 * 9 / 10),
-        election_timeout_min: milliseconds(options.election.0),
-        election_timeout_max: milliseconds(options.election.1),
-        enable_pre_vote: Some(options.pre_vote),
-        // A leader that went on in its old term would not know what it committed before, and answer
-        // reads from the past; and if its disk failed, it would give indexes out a second time that
-        // the others hold already.
-        enable_leader_restore: Some(fault::makes(Mistake::LeaderRestored)),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.flush_entries),
-        max_in_snapshot_log_to_keep: options.keep_entries,
-        replication_lag_threshold: options.keep_entries,
-        // A peer that comes back should be noticed well within a second.
-        backoff: "50ms 100ms 200ms ...400ms".to_owned(),
-        // Installing may take a while on a slow disk.
-        install_snapshot_timeout: 60_000,
-        ..openraft::Config::default()
-    };
-    config.validate().map_err(|error| StartError::Options(error.to_string()))
-}
 
 /// Where peers come in.
 pub(super) enum Entrance {
@@ -78,7 +50,7 @@ pub(super) async fn consensus(
     // Goes on where an earlier process ended.
     machine.clean();
     tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
-    let config = Arc::new(config(&core.options)?);
+    let config = Arc::new(engine::config(&core.options).map_err(StartError::Options)?);
     let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
     let raft = Raft::new(core.member_id, config, core.network.clone(), core.log.clone(), machine).await;
     let raft = raft.map_err(|error| failed(&error))?;

@@ -7,7 +7,6 @@ use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use kontiki_proto::kontiki::store::v1::proposal::Operation;
 use kontiki_proto::mvccpb::{Event, KeyValue, event::EventType};
-use openraft::EntryPayload;
 use prost::Message;
 use rocksdb::WriteBatch;
 
@@ -21,7 +20,7 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::mvcc::range::{KeyRange, RangeEnd};
-use crate::raft::types::{Entry, StoredMembership, payload_bytes};
+use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
 
 /// Revisions that a restored store leaves out where its clock lies before what the snapshot has.
@@ -161,14 +160,14 @@ impl<'a> Writer<'a> {
         }
         self.index = log_id.index;
         match entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Membership(membership) => {
+            Payload::Blank => {}
+            Payload::Membership(membership) => {
                 self.note_removed(&membership);
                 self.memory.membership = StoredMembership::new(Some(log_id), membership);
                 let stored = wire::stored_membership(&self.memory.membership).encode_to_vec();
                 self.put_meta(MEMBERSHIP, stored);
             }
-            EntryPayload::Normal(batch) => {
+            Payload::Normal(batch) => {
                 let batch = wire_pb::Batch::decode(batch.0).map_err(|_| StateError::Damaged("log entry"))?;
                 self.applied.decided.reserve(batch.proposals.len());
                 self.applied.changes.reserve(batch.proposals.len());

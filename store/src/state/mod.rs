@@ -24,4 +24,6 @@ pub mod store;
 pub mod view;
 
 #[cfg(test)]
+mod known_faults;
+#[cfg(test)]
 pub(crate) mod tests;

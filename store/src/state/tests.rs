@@ -67,7 +67,7 @@ fn delete() -> impl Strategy<Value = pb::DeleteRangeRequest> {
 
 fn range() -> impl Strategy<Value = pb::RangeRequest> {
     let shape = (0_i64..4, 0_i64..30, 0_i32..3, 0_i32..5);
-    let flags = (any::<bool>(), prop::bool::weighted(0.1), 0_i64..6, 0_i64..20);
+    let flags = (any::<bool>(), prop::bool::weighted(0.1), 0_i64..6, 0_i64..20, 0_i64..40, 0_i64..20);
     (key(), range_end(), shape, flags).prop_map(|(key, range_end, shape, flags)| pb::RangeRequest {
         key,
         range_end,
@@ -79,6 +79,8 @@ fn range() -> impl Strategy<Value = pb::RangeRequest> {
         count_only: flags.1,
         min_mod_revision: if flags.2 < 4 { 0 } else { flags.2 },
         max_create_revision: if flags.3 < 15 { 0 } else { flags.3 },
+        max_mod_revision: (flags.4 - 29).max(0),
+        min_create_revision: (flags.5 - 14).max(0),
         ..Default::default()
     })
 }
@@ -198,7 +200,7 @@ impl Real {
         entries.filter(|path| path.is_dir()).collect()
     }
 
-    fn open(&mut self) -> &State {
+    pub fn open(&mut self) -> &State {
         // One at a time: RocksDB locks its folder.
         self.state = None;
         let identity = Identity { cluster_id: 1, member_id: 1 };

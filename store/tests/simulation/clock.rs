@@ -7,6 +7,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use nix::libc;
 
@@ -15,11 +16,17 @@ const BEGIN_MS: u64 = 3_600_000;
 
 thread_local! {
     static NOW_MS: Cell<Option<u64>> = const { Cell::new(None) };
+    static AHEAD_MS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// From now on this thread reads a time since the world began.
 pub fn set(now_ms: u64) {
     NOW_MS.with(|now| now.set(Some(BEGIN_MS + now_ms)));
+}
+
+/// From now on the time of day, and no other clock, is so far ahead on this thread.
+pub fn set_ahead(ahead: Duration) {
+    AHEAD_MS.set(u64::try_from(ahead.as_millis()).unwrap_or(0));
 }
 
 /// Stands in for the C library's function, for this whole process.
@@ -38,6 +45,7 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
         let answer = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
         return libc::c_int::try_from(answer).unwrap_or(-1);
     };
+    let now = if clock == libc::CLOCK_REALTIME { now + AHEAD_MS.get() } else { now };
     let part = |number: u64| libc::c_long::try_from(number).unwrap_or(libc::c_long::MAX);
     let seconds = libc::time_t::try_from(now / 1000).unwrap_or(libc::time_t::MAX);
     // SAFETY: the caller promises that there is room for a time.

@@ -2,6 +2,7 @@
 //!
 //! `simulation --seeds N` runs seeds 1 to N, each in a process of its own, the first twenty twice;
 //! `simulation --seed K` runs one, and `--trace` prints everything that happened in it;
+//! `simulation --leases` tries leases under long stalls, jumps of the time of day and a change of leader;
 //! `simulation --mutations` makes mistakes on purpose, and each must be found.
 
 mod check;
@@ -10,7 +11,9 @@ mod disk;
 mod entropy;
 mod faults;
 mod history;
+mod lease_trials;
 mod leases;
+mod made_up;
 mod member;
 mod mutations;
 mod network;
@@ -33,6 +36,7 @@ fn main() -> ExitCode {
     let mutation = arguments.iter().position(|argument| argument == "--mutation").and_then(|place| arguments.get(place + 1));
     match number("--seed") {
         Some(seed) => runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace")),
+        None if has("--leases") => lease_trials::all(),
         None if has("--mutations") => runner::mutations(),
         None => runner::many(number("--seeds").unwrap_or(200)),
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::mutations::{MUTATIONS, Mutation};
-use crate::{entropy, world};
+use crate::{entropy, made_up, world};
 
 /// Seeds that are run twice, to see that the second run is the first.
 const TWICE: u64 = 20;
@@ -58,7 +58,7 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
 }
 
 /// A folder in memory if there is one, for what RocksDB writes.
-fn folder() -> PathBuf {
+pub fn folder() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
     base.join(format!("kontiki-simulation-{}", std::process::id()))
@@ -81,6 +81,7 @@ pub fn many(seeds: u64) -> ExitCode {
 
 /// Makes each mistake in one seed after the other until the right check finds it.
 pub fn mutations() -> ExitCode {
+    made_up::all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
     side_by_side(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
         let Some(mutation) = usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place)) else { return };

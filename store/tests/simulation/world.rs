@@ -300,10 +300,9 @@ impl World {
         while self.trace.now_ms() < deadline {
             self.step()?;
             let living = || self.members.iter().filter(|member| member.belongs && !member.gave_up());
-            let revisions: Vec<i64> = living().filter_map(|member| Some(member.handle()?.revision())).collect();
-            let highest = revisions.iter().copied().max().unwrap_or(1).max(self.history.last_revision());
-            let all = revisions.len() == living().count() && revisions.iter().all(|revision| *revision == highest);
-            if all && self.operator.wishes.is_empty() && living().all(|member| member.has_told(highest)) {
+            let revisions: Vec<Option<i64>> = living().map(|member| Some(member.handle()?.revision())).collect();
+            let Some(highest) = check::copies::agreed(&revisions, self.history.last_revision()) else { continue };
+            if self.operator.wishes.is_empty() && living().all(|member| member.has_told(highest)) {
                 return Ok(highest);
             }
         }
@@ -335,18 +334,10 @@ impl World {
         let deadline = self.trace.now_ms() + AGREE_MS;
         loop {
             let told = self.hashes()?;
-            let same = |part: fn(&pb::HashKvResponse) -> i64| {
-                told.iter().all(|hashed| hashed.as_ref().map(part) == told.first().and_then(Option::as_ref).map(part))
-            };
             // The last compaction may not have come to all yet: it changes the hash, but no revision.
-            if !same(|hashed| hashed.compact_revision) && self.trace.now_ms() < deadline {
-                continue;
+            if check::copies::same(&told, |hashed| hashed.compact_revision) || self.trace.now_ms() >= deadline {
+                return check::copies::check_hashes(&told, revision);
             }
-            let are_whole = told.iter().all(|hashed| hashed.as_ref().is_some_and(|hashed| hashed.hash_revision == revision));
-            if are_whole && same(|hashed| hashed.hash.into()) {
-                return Ok(());
-            }
-            return Err(format!("hash_kv: the members differ: {told:?}"));
         }
     }
 

@@ -394,6 +394,17 @@ mod tests {
     }
 
     #[test]
+    fn bounds_of_requests_compaction_by_revisions_and_pre_vote_are_as_is_said() {
+        let options = given(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
+        assert_eq!((options.txn_operations_max, options.request_bytes_max, options.pre_vote), (7, 900, false));
+        let usual = given(&[]).unwrap();
+        assert_eq!((usual.txn_operations_max, usual.request_bytes_max, usual.pre_vote), (128, 1_572_864, true));
+        let kept = |retention: &str| given(&["--auto-compaction-mode=revision", retention]).unwrap().auto_compaction;
+        assert_eq!(kept("--auto-compaction-retention=1000"), Some(AutoCompaction::Revision(1000)));
+        assert_eq!(kept("--auto-compaction-retention=0"), None);
+    }
+
+    #[test]
     fn steps_of_compaction_are_as_large_as_is_said_and_rest_only_where_that_is_said_too() {
         let steps = |arguments: &[&str]| given(arguments).unwrap().compaction_steps;
         assert_eq!(steps(&["--experimental-compaction-batch-limit=10"]), (10, Duration::ZERO));

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::codec;
 use super::device::{Device, Record};
 use super::files::OpenError;
 use crate::fail_points::{self, Moment};
-use crate::limits::{LOG_CACHE_BYTES_MAX, LOG_COMMANDS_MAX};
+use crate::limits::{LOG_CACHE_BYTES_MAX, LOG_COMMANDS_MAX, LOG_WAITING_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
 
@@ -46,9 +46,22 @@ pub enum Command {
     Purge(u64, Vec<u8>, Done),
 }
 
+impl Command {
+    /// The memory that it holds while it waits.
+    fn weight(&self) -> usize {
+        let entries = if let Self::Append(entries, ..) = self { entries.iter().map(weight).sum::<usize>() } else { 0 };
+        entries + std::mem::size_of::<Self>()
+    }
+}
+
+/// A command, and the room that it takes until it is written.
+type Waiting = (Command, OwnedSemaphorePermit);
+
 /// The way to the writer, which ends when the last way is dropped.
 pub struct Writer {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<Waiting>,
+    /// Bytes that may still be queued.
+    room: Arc<Semaphore>,
 }
 
 impl Writer {
@@ -56,23 +69,26 @@ impl Writer {
     pub fn start(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>) -> Result<Self, IoError> {
         let (commands, receiver) = mpsc::channel(LOG_COMMANDS_MAX);
         crate::blocking::apart("kontiki-log", run(device, memory, metrics, receiver))?;
-        Ok(Self { commands })
+        Ok(Self { commands, room: Arc::new(Semaphore::new(LOG_WAITING_BYTES_MAX)) })
     }
 
     /// Queues a write.
     pub async fn send(&self, command: Command) -> Result<(), IoError> {
-        self.commands.send(command).await.map_err(|_| IoError::other("the log's writer has stopped"))
+        let bytes = u32::try_from(command.weight().min(LOG_WAITING_BYTES_MAX)).map_err(IoError::other)?;
+        let room = self.room.clone().acquire_many_owned(bytes).await.map_err(IoError::other)?;
+        self.commands.send((command, room)).await.map_err(|_| IoError::other("the log's writer has stopped"))
     }
 }
 
-async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>, mut commands: mpsc::Receiver<Command>) {
-    while let Some(first) = commands.recv().await {
+async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>, mut commands: mpsc::Receiver<Waiting>) {
+    while let Some((first, mut room)) = commands.recv().await {
         let mut group = Group::default();
         group.add(first);
         while group.bytes < crate::limits::LOG_GROUP_BYTES_MAX
-            && let Ok(next) = commands.try_recv()
+            && let Ok((next, more)) = commands.try_recv()
         {
             group.add(next);
+            room.merge(more);
         }
         group.records.extend(memory.lock().committed_record(group.last));
         metrics.wal_bytes.inc_by(group.bytes as u64);
@@ -285,4 +301,80 @@ impl Memory {
 
 fn weight(entry: &Entry) -> usize {
     payload_bytes(entry) + std::mem::size_of::<Entry>()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    use futures::stream::FuturesUnordered;
+    use futures::{FutureExt, StreamExt};
+
+    use super::*;
+    use crate::raft::log::device::Held;
+    use crate::raft::types::{LeaderId, Payload};
+
+    /// An empty disk whose first write takes a minute, and the others no time.
+    #[derive(Default)]
+    struct SlowAtFirst {
+        begun: AtomicBool,
+        written: Mutex<Vec<Record>>,
+    }
+
+    #[async_trait::async_trait]
+    impl Device for SlowAtFirst {
+        async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
+            if !self.begun.swap(true, Ordering::SeqCst) {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+            }
+            self.written.lock().extend(records);
+            Ok(())
+        }
+
+        fn read(&self, _start: u64, _end: u64) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
+            Ok(vec![])
+        }
+
+        fn held(&self) -> Result<Held, IoError> {
+            Ok(Held::default())
+        }
+    }
+
+    fn entry(term: u64, index: u64) -> Entry {
+        Entry { log_id: LogId { leader_id: LeaderId { term, node_id: 1 }, index }, payload: Payload::Blank }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_are_reported_in_their_order_and_none_before_a_slow_one() {
+        let device = Arc::new(SlowAtFirst::default());
+        let memory = Arc::new(Mutex::new(Memory::load(&*device).unwrap()));
+        let writer = Writer::start(device.clone(), memory, Arc::default()).unwrap();
+        // It gives them in the order in which they were woken.
+        let mut reports = FuturesUnordered::new();
+        for index in 0..4_u64 {
+            let (sender, receiver) = oneshot::channel();
+            writer.send(Command::Append(vec![entry(1, index)], 0, Done::Signal(sender))).await.unwrap();
+            reports.push(async move { receiver.await.unwrap().map(|()| index).unwrap() });
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(reports.next().now_or_never(), None, "the first is not on the disk yet");
+        assert_eq!(reports.collect::<Vec<_>>().await, [0, 1, 2, 3]);
+        let wanted: Vec<_> = (0..4).map(|index| Record::Entry(index, codec::entry(&entry(1, index)))).collect();
+        assert_eq!(*device.written.lock(), wanted);
+    }
+
+    #[test]
+    fn a_write_from_before_a_cut_says_nothing_of_the_entries_in_its_place() {
+        let mut memory = Memory::load(&SlowAtFirst::default()).unwrap();
+        let before = memory.append(&[entry(1, 0), entry(1, 1), entry(1, 2)]);
+        memory.truncate(1, Some(entry(1, 0).log_id));
+        let after = memory.append(&[entry(2, 1)]);
+        memory.commit(entry(2, 1).log_id);
+        memory.written(2, before);
+        assert_eq!(memory.committed_record(None), None, "the disk has another entry there");
+        memory.written(1, after);
+        assert!(memory.committed_record(None).is_some());
+    }
 }

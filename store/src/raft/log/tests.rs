@@ -134,6 +134,14 @@ fn a_record_of_ours_with_a_wrong_checksum_is_refused() {
     assert_eq!(error.to_string(), "record e7 of the log is damaged: its checksum does not match");
 }
 
+#[test]
+fn a_record_of_an_unknown_version_is_refused() {
+    let mut record = codec::entry(&entry(7));
+    record[0] += 1;
+    let error = codec::to_entry(&codec::entry_key(7), &record).unwrap_err();
+    assert_eq!(error.to_string(), "record e7 of the log is damaged: its version is unknown");
+}
+
 /// The last byte that was written.
 fn end(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).unwrap()

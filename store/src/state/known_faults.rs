@@ -1,0 +1,124 @@
+//! Situations in which other stores went wrong; `docs/known-raft-faults.md` says which.
+#![allow(clippy::unwrap_used)]
+
+use futures::FutureExt;
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+use kontiki_proto::mvccpb::event::EventType;
+use pb::request_op::Request;
+use prost::Message;
+use wire_pb::proposal::Operation;
+
+use super::compact::Pace;
+use super::tests::Real;
+use crate::error::Error;
+use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
+use crate::watch::Watch;
+
+fn put(key: &'static str) -> Operation {
+    Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })
+}
+
+fn compact(revision: i64) -> Operation {
+    Operation::Compact(pb::CompactionRequest { revision, physical: false })
+}
+
+/// A state whose last revision, 4, removed the key `a` and is compacted.
+fn compacted_at_a_removal() -> Real {
+    let mut real = Real::new();
+    let remove = Operation::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
+    for operation in [put("a"), put("a"), remove, compact(4)] {
+        real.apply(&[operation]);
+    }
+    real
+}
+
+fn restart(real: &mut Real) {
+    real.state.as_ref().unwrap().flush().unwrap();
+    real.open();
+}
+
+fn send_snapshot(sender: &Real, receiver: &Real) {
+    let state = receiver.state.as_ref().unwrap();
+    let checkpoint = state.outgoing();
+    sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
+    state.install(checkpoint.path()).unwrap();
+}
+
+#[test]
+fn the_revision_stays_where_a_member_ends_while_it_cleans_up_a_last_removal() {
+    let mut real = compacted_at_a_removal();
+    let one_step = Pace { step: 1, ..Pace::default() };
+    one_step.stop.cancel();
+    for (pace, is_clean) in [(one_step, false), (Pace::default(), true)] {
+        real.state.as_ref().unwrap().clean(&pace);
+        restart(&mut real);
+        let state = real.state.as_ref().unwrap();
+        assert_eq!((state.current_revision(), state.compacted(), state.is_clean()), (4, 4, is_clean));
+    }
+}
+
+#[tokio::test]
+async fn a_watch_from_the_compacted_revision_hears_of_the_removal_there() {
+    let mut real = compacted_at_a_removal();
+    real.state.as_ref().unwrap().clean(&Pace::default());
+    for source in ["memory", "disk"] {
+        let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 4, ..Default::default() };
+        let heard = Watch::new(real.state.clone().unwrap(), &request).read().await.unwrap();
+        let events: Vec<_> = heard.events.iter().map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision)).collect();
+        assert_eq!(events, [(EventType::Delete as i32, 4)], "from {source}");
+        restart(&mut real);
+    }
+}
+
+#[test]
+fn a_transaction_that_reads_what_is_compacted_writes_nothing_whoever_proposed_it() {
+    let real = compacted_at_a_removal();
+    let state = real.state.as_ref().unwrap();
+    let requests = [
+        Request::RequestPut(pb::PutRequest { key: "b".into(), ..Default::default() }),
+        Request::RequestRange(pb::RangeRequest { key: "a".into(), revision: 2, ..Default::default() }),
+    ];
+    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    let transaction = Operation::Txn(pb::TxnRequest { success, ..Default::default() });
+    // This member is the first; nobody here waits for the answer to the second.
+    for (proposer, index) in [(1, 5), (2, 6)] {
+        let proposal = wire_pb::Proposal { proposer, number: 1, operation: Some(transaction.clone()), ..Default::default() };
+        let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
+        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
+        let (decided, _) = state.apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.into())) }]).unwrap();
+        state.announce();
+        assert!(decided.iter().all(|decided| matches!(decided.result, Err(Error::Compacted))), "{decided:?}");
+        assert_eq!((state.applied().0, state.current_revision()), (Some(log_id), 4));
+    }
+}
+
+#[test]
+fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
+    let (mut sender, mut receiver) = (Real::new(), Real::new());
+    for key in ["a", "b", "c"] {
+        sender.apply(&[put(key)]);
+    }
+    receiver.apply(&[put("a")]);
+    let state = receiver.state.clone().unwrap();
+    send_snapshot(&sender, &receiver);
+    let revisions = ["b", "c", "d"].map(|key| {
+        receiver.apply(&[put(key)]);
+        state.current_revision()
+    });
+    assert_eq!(revisions, [4, 4, 5]);
+}
+
+#[tokio::test]
+async fn a_watch_that_is_ahead_of_its_member_is_not_turned_back_by_a_snapshot() {
+    let (mut sender, mut receiver) = (Real::new(), Real::new());
+    sender.apply(&[put("a"), put("a"), put("a"), put("a")]);
+    receiver.apply(&[put("a")]);
+    let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 5, ..Default::default() };
+    let mut watch = Watch::new(receiver.state.clone().unwrap(), &request);
+    assert_eq!(watch.ready().now_or_never(), None);
+    send_snapshot(&sender, &receiver);
+    assert_eq!(watch.ready().now_or_never(), Some(true));
+    let heard = watch.read().await.unwrap();
+    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [5]);
+}
