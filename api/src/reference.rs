@@ -2,7 +2,7 @@
 //!
 //! The documents are no part of the repository: they lie in the folder that the environment variable
 //! KONTIKI_KUBERNETES_REFERENCE names, else in `shared/kubernetes-1.36` beside the checkout. Where
-//! they are absent the comparison is skipped and says so.
+//! that folder is absent the comparison is skipped and says so; a document that it lacks, or that cannot be read, fails the test.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 fn folder() -> Option<PathBuf> {
     if let Some(folder) = std::env::var_os("KONTIKI_KUBERNETES_REFERENCE") {
-        return Some(folder.into());
+        return Some(PathBuf::from(folder)).filter(|folder| folder.is_dir());
     }
     let ancestors = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     ancestors.map(|folder| folder.join("shared/kubernetes-1.36")).find(|folder| folder.is_dir())
@@ -21,8 +21,9 @@ fn read(part: &str, file: &str) -> Option<Value> {
         println!("skipped: no Kubernetes reference documents here");
         return None;
     };
-    let text = std::fs::read_to_string(folder.join(part).join(file)).ok()?;
-    serde_json::from_str(&text).ok()
+    let path = folder.join(part).join(file);
+    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    Some(serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display())))
 }
 
 /// A discovery document.

@@ -2,6 +2,7 @@
 
 mod gzip;
 mod packed;
+pub(crate) mod socket;
 
 use std::{
     pin::Pin,

@@ -4,6 +4,8 @@
 //! real store in one process, one of which is cut off from the others and comes back.
 #![allow(clippy::unwrap_used)]
 
+mod one_store;
+
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};

@@ -289,6 +289,19 @@ mod tests {
         assert!(asked(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
     }
 
+    /// Method: this API deletes no whole collection, so the pod stays as one does that takes its time.
+    #[tokio::test(start_paused = true)]
+    async fn nothing_else_is_touched_while_a_namespace_has_pods() {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "n"},
+            "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        for (has_pod, plural, is_asked) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
+            let objects = [ending()].into_iter().chain(has_pod.then(|| pod.clone()));
+            let (documents, path) = ([("/apis", json!({"groups": []}))], format!("/api/v1/namespaces/n/{plural}"));
+            let times = testing::asked_within(&[start], objects, documents, Duration::from_secs(1), &path).await;
+            assert_eq!(times > 0, is_asked, "{plural}, with a pod: {has_pod}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_new_namespace_of_the_same_name_keeps_what_it_has() {
         let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});

@@ -52,9 +52,35 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::testing;
+
+    const PATH: &str = "/apis/batch/v1/namespaces/n/jobs/a";
+
+    /// A Job that may stay for a day after it has ended.
+    fn ended_at(time: Timestamp) -> Value {
+        let done = json!({"type": "Complete", "status": "True", "lastTransitionTime": format!("{time:.0}")});
+        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a", "namespace": "n", "uid": "u"},
+            "spec": {"ttlSecondsAfterFinished": 86_400}, "status": {"conditions": [done]}})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_whose_time_has_passed_is_deleted_as_it_was_seen_with_its_pods_first() {
+        let job = ended_at(Timestamp::now() - SignedDuration::from_hours(25));
+        let options = testing::first_sent(&[start], [job], &format!("DELETE {PATH}")).await;
+        assert_eq!(options, json!({"preconditions": {"uid": "u", "resourceVersion": "1"}, "propagationPolicy": "Foreground"}));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_stays_while_it_has_time_left() {
+        for (hours, is_deleted) in [(23, false), (25, true)] {
+            let job = ended_at(Timestamp::now() - SignedDuration::from_hours(hours));
+            let times = testing::asked_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
+            assert_eq!(times > 0, is_deleted, "after {hours} hours");
+        }
+    }
 
     #[test]
     fn only_what_has_ended_has_a_time_left() {

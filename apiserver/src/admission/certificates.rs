@@ -206,7 +206,66 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::testing;
+    use crate::{service::Handle, testing};
+
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+
+    /// Asks a signer for the certificate of a member of a group.
+    async fn ask(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
+        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
+        let pem = params.serialize_request(&key).unwrap().pem().unwrap();
+        let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": signer, "usages": ["client auth"]});
+        let asked = json!({"metadata": {"name": name}, "spec": spec});
+        testing::call(handle, &UserInfo::apiserver(), Method::POST, REQUESTS, &asked).await
+    }
+
+    /// Lets Jane do one thing with one object of these resources.
+    async fn grant(handle: &Handle, verb: &str, resources: &[&str], name: &str) {
+        let rule =
+            json!({"verbs": [verb], "apiGroups": ["certificates.k8s.io"], "resources": resources, "resourceNames": [name]});
+        let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": verb});
+        let jane = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "jane"});
+        for (kind, object) in [
+            ("clusterroles", json!({"metadata": {"name": verb}, "rules": [rule]})),
+            ("clusterrolebindings", json!({"metadata": {"name": verb}, "roleRef": role, "subjects": [jane]})),
+        ] {
+            let path = format!("/apis/rbac.authorization.k8s.io/v1/{kind}");
+            let (code, body) = testing::call(handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
+            assert_eq!(code, 201, "{body}");
+        }
+    }
+
+    #[tokio::test]
+    async fn approving_and_signing_each_need_a_permission_on_the_signer() {
+        let (handle, jane) = (testing::server().await, UserInfo::authenticated("jane", [""; 0]));
+        assert_eq!(ask(&handle, "a", "example.com/a", "dev").await.0, 201);
+        grant(&handle, "patch", &["certificatesigningrequests/approval", "certificatesigningrequests/status"], "a").await;
+        let (approved, failed) = (json!({"type": "Approved", "status": "True"}), json!({"type": "Failed", "status": "True"}));
+        for (part, verb, conditions) in
+            [("approval", "approve", json!([approved])), ("status", "sign", json!([approved, failed]))]
+        {
+            let (path, patch) = (format!("{REQUESTS}/a/{part}"), json!({"status": {"conditions": conditions}}));
+            let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
+            let why = format!("user not permitted to {verb} requests with signerName \"example.com/a\"");
+            assert!(code == 403 && text(&body, "/message").ends_with(&why), "{body}");
+            grant(&handle, verb, &["signers"], "example.com/a").await;
+            let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
+            assert_eq!(code, 200, "{body}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nobody_may_ask_to_be_a_master_of_this_cluster() {
+        let handle = testing::server().await;
+        let (code, body) = ask(&handle, "a", CLIENT_SIGNER, "system:masters").await;
+        let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
+        assert!(code == 403 && text(&body, "/message").ends_with(why), "{body}");
+        for (name, signer, group) in [("b", CLIENT_SIGNER, "dev"), ("c", "example.com/a", "system:masters")] {
+            let (code, body) = ask(&handle, name, signer, group).await;
+            assert_eq!(code, 201, "{body}");
+        }
+    }
 
     #[tokio::test]
     async fn a_permission_may_be_for_a_whole_domain() {
@@ -248,13 +307,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_approval_stores_no_metadata_that_an_update_may_not() {
-        const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
-        let key = rcgen::KeyPair::generate().unwrap();
-        let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
-        let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": "example.com/a", "usages": ["client auth"]});
-        let asked = json!({"metadata": {"name": "a"}, "spec": spec});
-        let (code, body) = testing::call(&handle, &user, Method::POST, REQUESTS, &asked).await;
+        let (code, body) = ask(&handle, "a", "example.com/a", "dev").await;
         assert_eq!(code, 201, "{body}");
         let path = format!("{REQUESTS}/a/approval");
         for (label, expected) in [("no label", 422), ("label", 200)] {

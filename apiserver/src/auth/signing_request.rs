@@ -124,6 +124,7 @@ mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
 
     use super::*;
+    use crate::testing::damage::damaged;
 
     #[test]
     fn a_request_names_a_user_groups_and_hosts() {
@@ -199,6 +200,38 @@ mod tests {
             DnValue::BmpString("system:masters\0".parse().unwrap()),
         ] {
             assert_eq!(read(vec![(DnType::OrganizationName, masters)]).organizations, ["system:masters"]);
+        }
+    }
+
+    fn pem(label: &str, der: &[u8]) -> String {
+        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
+    }
+
+    /// As an object carries them: with damage below the PEM, and in it.
+    fn damaged_blocks(label: &str, der: &[u8]) -> Vec<String> {
+        let below = damaged(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
+        below.chain(damaged(pem(label, der).as_bytes(), 200)).map(|text| BASE64_STANDARD.encode(text)).collect()
+    }
+
+    #[test]
+    fn damaged_requests_and_answers_are_read_or_refused() {
+        const REQUEST: &str = "CERTIFICATE REQUEST";
+        let (parameters, key) = (CertificateParams::new(vec!["node.local".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let request = parameters.serialize_request(&key).unwrap().der().to_vec();
+        for encoded in damaged_blocks(REQUEST, &request) {
+            let verdict = verify(&encoded);
+            assert!(parse(&encoded).err().is_none_or(|why| verdict == Err(why)), "{encoded}");
+        }
+        let name = request.windows(10).position(|bytes| bytes == b"node.local").unwrap();
+        for at in name..name + 10 {
+            let mut forged = request.clone();
+            forged[at] ^= 1;
+            assert_eq!(verify(&BASE64_STANDARD.encode(pem(REQUEST, &forged))), Err("x509: ECDSA verification failure"));
+        }
+        let certificate = parameters.self_signed(&key).unwrap().der().to_vec();
+        for encoded in damaged_blocks("CERTIFICATE", &certificate) {
+            let Err(why) = check_certificates(&encoded) else { continue };
+            assert!(why.contains("CERTIFICATE PEM block") || why == "x509: malformed certificate", "{why}");
         }
     }
 }

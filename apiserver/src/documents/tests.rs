@@ -117,6 +117,25 @@ async fn a_document_is_the_same_compressed_or_not_and_who_has_it_gets_none() {
     assert_eq!((known.code, known.body.len()), (StatusCode::NOT_MODIFIED, 0));
 }
 
+#[tokio::test]
+async fn who_has_discovery_gets_none_until_it_changes() {
+    let handle = server().await;
+    let legacy = ("accept", "application/json");
+    let mut known = Vec::new();
+    for (path, form, later) in
+        [("/api", legacy, 304), ("/api", AGGREGATED, 304), ("/apis", legacy, 200), ("/apis", AGGREGATED, 200)]
+    {
+        let tag = get(&handle, path, &[form]).await.headers[header::ETAG].to_str().unwrap().to_owned();
+        let again = get(&handle, path, &[form, ("if-none-match", tag.as_str())]).await;
+        assert_eq!((again.code, again.body.len()), (StatusCode::NOT_MODIFIED, 0), "{path} {form:?}");
+        known.push((path, form, tag, later));
+    }
+    define(&handle, "one.example").await;
+    for (path, form, tag, later) in known {
+        assert_eq!(get(&handle, path, &[form, ("if-none-match", tag.as_str())]).await.code, later, "{path} {form:?}");
+    }
+}
+
 /// Aim: a client that gives up has not worked in vain, and the longest document holds up no other. Method: its making waits.
 #[tokio::test]
 async fn a_document_is_finished_for_the_next_while_others_are_served() {

@@ -207,4 +207,14 @@ mod tests {
             assert!(read.is_err() || read.is_ok_and(|read| read.len() == pieces * length), "{pieces} of {length}");
         }
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_drips_gains_no_time_by_it() {
+        let drops = futures::stream::unfold((), |()| async {
+            tokio::time::sleep(BODY_DEADLINE / 7).await;
+            Some((Ok::<_, std::convert::Infallible>(Frame::data(Bytes::from_static(b" "))), ()))
+        });
+        let read = tokio::time::timeout(BODY_DEADLINE * 2, receive(StreamBody::new(Box::pin(drops)))).await;
+        assert_eq!(read.unwrap().unwrap_err().code, 504);
+    }
 }

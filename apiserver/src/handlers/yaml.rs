@@ -342,4 +342,18 @@ mod tests {
         let deep = format!("{}{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
         assert!(decode(deep.as_bytes()).is_err());
     }
+
+    #[test]
+    fn a_damaged_document_is_read_or_refused() {
+        let yaml = "---\none: &one {a: 0644, 'b': [yes, 1_0.5, ~]}\nall:\n  <<: [*one]\n  a: !!str ü # why\n  c: |\n    text\n\
+                    list:\n- \"x\\u00e9\"\n- ? k\n  : >-\n    0x1F\n";
+        for valid in [yaml, r#"{"a": [1, -2.5e3, null, {"ü": "\u00e9"}], "a": true}"#] {
+            assert_eq!(decode(valid.as_bytes()).unwrap().repeated.len(), 1, "{valid}");
+            for text in crate::testing::damage::damaged(valid.as_bytes(), 2000) {
+                let Ok(document) = decode(&text) else { continue };
+                assert!(std::str::from_utf8(&text).is_ok(), "{text:?}");
+                assert!(document.repeated.len() <= REPEATED_MAX, "{text:?}");
+            }
+        }
+    }
 }

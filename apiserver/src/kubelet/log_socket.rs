@@ -8,13 +8,10 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use kontiki_api::status::Status;
-use tokio_tungstenite::{
-    WebSocketStream,
-    tungstenite::{
-        Message,
-        handshake::derive_accept_key,
-        protocol::{CloseFrame, Role, frame::coding::CloseCode},
-    },
+use tokio_tungstenite::tungstenite::{
+    Message,
+    handshake::derive_accept_key,
+    protocol::{CloseFrame, frame::coding::CloseCode},
 };
 
 use crate::{response::Body, service::Call};
@@ -55,7 +52,7 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
             Ok(connection) => TokioIo::new(connection),
             Err(error) => return tracing::debug!(%error, "a log was not taken over"),
         };
-        let socket = WebSocketStream::from_raw_socket(connection, Role::Server, None).await;
+        let socket = crate::response::socket::open(connection).await;
         let (mut sink, mut source) = socket.split();
         let send = async {
             let mut pieces = log.into_data_stream();

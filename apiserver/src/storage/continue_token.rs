@@ -105,4 +105,22 @@ mod tests {
     fn every_revision_below_zero_stands_for_now() {
         assert_eq!(decode(&encode(PREFIX, "x", Some(-5)), PREFIX).unwrap().revision, None);
     }
+
+    #[test]
+    fn a_damaged_token_is_refused_or_stays_in_its_list() {
+        use crate::testing::damage::damaged;
+        let valid = encode(PREFIX, "a./.b/..c/d\0", Some(10));
+        let outside = damaged(valid.as_bytes(), 2000).into_iter().map(|text| String::from_utf8_lossy(&text).into_owned());
+        let inside = damaged(&BASE64_URL_SAFE_NO_PAD.decode(&valid).unwrap(), 5000);
+        for text in outside.chain(inside.iter().map(|json| BASE64_URL_SAFE_NO_PAD.encode(json))) {
+            match decode(&text, PREFIX) {
+                Ok(Token { start, revision }) => {
+                    let mut parts = start.strip_prefix(PREFIX).unwrap().split('/');
+                    assert!(parts.all(|part| !matches!(part, "" | "." | "..")), "{text}");
+                    assert!(revision.is_none_or(|revision| revision > 0), "{text}");
+                }
+                Err(status) => assert_eq!(status.code, 400, "{text}"),
+            }
+        }
+    }
 }

@@ -30,7 +30,13 @@ pub struct FaultyStore {
     pub has_no_leader: AtomicBool,
     /// How often somebody was told so.
     pub reads_refused: AtomicUsize,
+    /// The revisions up to which somebody has asked to compact.
+    pub compactions: Mutex<Vec<i64>>,
+    /// Whether what watches are to hear is held back, where it can be.
+    lags: Option<watch::Sender<bool>>,
     others: Mutex<Option<Others>>,
+    /// A part of keys, and how many more transactions on such keys somebody else makes first.
+    forestalled: Mutex<(&'static str, usize)>,
 }
 
 /// What others do about the time of the next request for a key.
@@ -53,6 +59,16 @@ impl FaultyStore {
         Self { loses_answers: true, ..Self::default() }
     }
 
+    /// One of several ways into a store, which can lag behind it.
+    pub fn member_of(whole: &MemoryStore) -> Self {
+        Self { whole: whole.clone(), lags: Some(watch::Sender::new(false)), ..Self::default() }
+    }
+
+    /// Holds back what a member's watches are to hear, or lets it go on.
+    pub fn set_lagging(&self, is_lagging: bool) {
+        self.lags.as_ref().unwrap().send_replace(is_lagging);
+    }
+
     /// Lets others act just before the next transaction on a key.
     pub fn before(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
         *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
@@ -66,6 +82,18 @@ impl FaultyStore {
     /// Lets others act after the next read that begins at a key.
     pub fn after_read(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
         *self.others.lock() = Some(Others { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
+    }
+
+    /// Lets somebody else do the same just before each of the next transactions on keys that have this part.
+    pub fn forestall(&self, part: &'static str, times: usize) {
+        *self.forestalled.lock() = (part, times);
+    }
+
+    fn is_forestalled(&self, key: &[u8]) -> bool {
+        let mut forestalled = self.forestalled.lock();
+        let is_meant = forestalled.1 > 0 && String::from_utf8_lossy(key).contains(forestalled.0);
+        forestalled.1 -= usize::from(is_meant);
+        is_meant
     }
 
     async fn let_others(&self, key: &[u8], moment: Moment) {
@@ -87,6 +115,9 @@ impl Kv for FaultyStore {
         }
         let key = request.compare.first().map(|compare| compare.key.clone()).unwrap_or_default();
         self.let_others(&key, Moment::BeforeTransaction).await;
+        if self.is_forestalled(&key) {
+            self.whole.txn(request.clone()).await?;
+        }
         let answer = self.whole.txn(request).await?;
         self.let_others(&key, Moment::AfterTransaction).await;
         if answer.succeeded && self.loses_answers { Err(Error::TimeoutConnectionLost) } else { Ok(answer) }
@@ -111,11 +142,23 @@ impl Kv for FaultyStore {
     }
 
     async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+        self.compactions.lock().push(request.revision);
         self.whole.compact(request).await
     }
 
     async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
-        self.whole.watch(request).await
+        let mut responses = self.whole.watch(request).await?;
+        let Some(mut lags) = self.lags.as_ref().map(watch::Sender::subscribe) else { return Ok(responses) };
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Some(response) = responses.recv().await {
+                let is_gone = lags.wait_for(|lags| !*lags).await.is_err();
+                if is_gone || sender.send(response).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(receiver)
     }
 
     async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {

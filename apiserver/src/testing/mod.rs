@@ -1,6 +1,7 @@
 //! An API server over a store in memory, for the tests of this crate.
 #![allow(clippy::unwrap_used)]
 
+pub mod damage;
 pub mod extension;
 pub mod faulty;
 pub mod members;

@@ -115,7 +115,7 @@ pub fn answer(runtime: &Arc<dyn Runtime>, container: Container, query: &Query) -
 }
 
 async fn send(runtime: Arc<dyn Runtime>, container: Container, wanted: Wanted, sender: mpsc::Sender<io::Result<Bytes>>) {
-    let mut log = match Reader::open(container.log_path.clone(), wanted.tail).await {
+    let mut log = match Reader::open(container.log_path.clone(), wanted.tail, wanted.follow).await {
         Ok(log) => log,
         Err(error) => {
             // Whoever asked may have gone.
@@ -163,10 +163,10 @@ async fn has_ended(runtime: &Arc<dyn Runtime>, id: &str) -> bool {
 /// The end of a log as text, for a termination message: at most so many lines, and bytes.
 pub fn last_lines(path: &Path, lines: usize, bytes: usize) -> String {
     let read = || -> io::Result<Vec<u8>> {
-        let mut end = io::Cursor::new(tail::end_of(&mut std::fs::File::open(path)?)?);
-        let offset = usize::try_from(tail::offset(&mut end, lines)?).unwrap_or(0);
+        let end = tail::end_of(&mut std::fs::File::open(path)?)?;
+        let offset = usize::try_from(tail::offset(&mut io::Cursor::new(&end), end.len() as u64, lines)?).unwrap_or(0);
         let (mut printer, mut out) = (Printer::new(Wanted::default()), Vec::new());
-        end.get_ref()[offset..].split(|byte| *byte == b'\n').for_each(|entry| printer.entry(entry, &mut out));
+        end[offset..].split(|byte| *byte == b'\n').for_each(|entry| printer.entry(entry, &mut out));
         Ok(out)
     };
     let out = read().unwrap_or_default();
@@ -189,7 +189,7 @@ mod tests {
 
     fn show_of(log: &str, query: &Query) -> String {
         let wanted = Wanted::parse(query, "2026-01-01T00:00:04Z".parse().unwrap()).unwrap();
-        let offset = wanted.tail.map_or(0, |lines| tail::offset(&mut io::Cursor::new(log), lines).unwrap());
+        let offset = wanted.tail.map_or(0, |lines| tail::offset(&mut io::Cursor::new(log), log.len() as u64, lines).unwrap());
         let (mut printer, mut out) = (Printer::new(wanted), Vec::new());
         log.as_bytes()[usize::try_from(offset).unwrap()..]
             .split(|byte| *byte == b'\n')

@@ -321,3 +321,16 @@ async fn a_token_review_knows_the_tokens_that_nodes_join_with() {
         assert_eq!(answer["status"]["user"]["username"] == "system:bootstrap:abcdef", is_on, "{answer}");
     }
 }
+
+#[tokio::test]
+async fn a_damaged_token_speaks_for_nobody() {
+    let authenticator = authenticator(&[account()]);
+    let answer = request(&authenticator, json!({})).await.unwrap();
+    let (valid, now) = (answer["status"]["token"].as_str().unwrap(), at("2026-01-01T00:00:10Z"));
+    assert!(authenticator.token(valid, authenticator.audiences(), now).await.is_ok());
+    for bytes in crate::testing::damage::damaged(valid.as_bytes(), 150) {
+        let token = String::from_utf8_lossy(&bytes);
+        let refusal = authenticator.token(&token, authenticator.audiences(), now).await.err();
+        assert_eq!(refusal, Some(TokenError::invalid("invalid bearer token")), "{token}");
+    }
+}

@@ -277,3 +277,19 @@ fn tls_1_2_has_the_ciphers_that_are_named_and_known() {
     assert_eq!(old, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
     assert_eq!(new.len(), 3);
 }
+
+#[test]
+fn a_damaged_certificate_names_nobody_else() {
+    let users = Authority::new("users");
+    let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
+    let named = |leaf: Vec<u8>| {
+        let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
+        assert!(peer.user.is_some() || peer.is_stranger, "it would be taken for somebody who shows nothing");
+        peer.user.map(|user| (user.name.clone(), user.groups.clone()))
+    };
+    let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();
+    let owner = named(valid.clone()).unwrap();
+    for leaf in crate::testing::damage::damaged(&valid, 600) {
+        assert!(named(leaf.clone()).is_none_or(|found| found == owner), "{leaf:?}");
+    }
+}

@@ -2,10 +2,12 @@
 #![allow(clippy::unwrap_used)]
 
 mod apply;
+mod classes;
 mod connections;
 mod deletions;
 mod encodings;
 mod events;
+mod identity;
 mod lost_answers;
 mod metrics;
 mod reads;

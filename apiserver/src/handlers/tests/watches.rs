@@ -300,3 +300,22 @@ async fn an_object_that_can_no_longer_be_decoded_is_neither_shown_as_it_was_nor_
     let error = watcher.next().await.unwrap();
     assert_eq!((&error["type"], &error["object"]["code"]), (&json!("ERROR"), &json!(500)));
 }
+
+#[tokio::test]
+async fn of_ten_thousand_watches_of_one_user_half_are_refused_and_others_are_served() {
+    let handle = with_maps(&["a"]).await;
+    let greedy = UserInfo::authenticated("greedy", ["system:masters"]);
+    let mut open = Vec::new();
+    for number in 0..10_000 {
+        let request = Request::get("/api/v1/namespaces/kube-public/pods?watch=true").body(Bytes::new()).unwrap();
+        let response = handle.call(greedy.clone(), request).await;
+        let expected = if number < crate::limits::WATCHES_OF_USER_MAX { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+        assert_eq!(response.status(), expected, "{number}");
+        open.push(response);
+    }
+    let mut other = watch(&handle, "allowWatchBookmarks=false", "application/json").await;
+    assert_eq!(other.event().await, event("ADDED", "a"));
+    assert_eq!(post(&handle, MAPS, &config_map("b")).await.code, StatusCode::CREATED);
+    assert_eq!(other.event().await, event("ADDED", "b"));
+    drop(open);
+}

@@ -1,6 +1,9 @@
 //! Creates, updates and deletions: names, versions, dry runs.
 
+use std::sync::Arc;
+
 use super::*;
+use crate::testing::faulty::FaultyStore;
 
 async fn put(handle: &Handle, path: &str, body: &Value) -> Answer {
     testing::send(handle, Method::PUT, path, &[], body.to_string()).await
@@ -56,6 +59,40 @@ async fn a_dry_run_stores_nothing() {
     let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "dryRun": ["All"]});
     assert_eq!(testing::send(&handle, Method::DELETE, &format!("{MAPS}/a"), &[], options.to_string()).await.code, StatusCode::OK);
     assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"]);
+}
+
+#[tokio::test]
+async fn a_patch_in_a_dry_run_shows_what_it_would_do_and_stores_nothing() {
+    let handle = with_maps(&["a"]).await;
+    let before = get(&handle, MAPS).await.json();
+    let applied = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": "w"}});
+    for (media, name, more, patch, code) in [
+        ("merge-patch+json", "a", "", json!({"data": {"k": "w"}}), 200),
+        ("strategic-merge-patch+json", "a", "", json!({"data": {"k": "w"}}), 200),
+        ("json-patch+json", "a", "", json!([{"op": "replace", "path": "/data/k", "value": "w"}]), 200),
+        ("apply-patch+yaml", "a", "&fieldManager=m&force=true", applied("a"), 200),
+        ("apply-patch+yaml", "b", "&fieldManager=m", applied("b"), 201),
+    ] {
+        let (path, media) = (format!("{MAPS}/{name}?dryRun=All{more}"), format!("application/{media}"));
+        let answer = testing::send(&handle, Method::PATCH, &path, &[("content-type", media.as_str())], patch.to_string()).await;
+        assert!(answer.code.as_u16() == code && answer.json()["data"]["k"] == "w", "{media}: {}", answer.json());
+        assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"], "{media}");
+    }
+}
+
+#[tokio::test]
+async fn a_name_that_is_made_up_and_taken_is_made_up_again_eight_times_in_all() {
+    let store = Arc::new(FaultyStore::default());
+    let handle = testing::server_of(crate::service::Options { kv: store.clone(), ..testing::options() }).await;
+    let unnamed = json!({"metadata": {"generateName": "web-"}});
+    store.forestall("/configmaps/default/web-", 7);
+    let created = post(&handle, MAPS, &unnamed).await;
+    assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
+    assert_eq!(names(&get(&handle, MAPS).await.json()).len(), 8, "seven of others, and its own");
+    store.forestall("/configmaps/default/web-", 8);
+    let refused = post(&handle, MAPS, &unnamed).await.json();
+    assert_eq!((&refused["reason"], &refused["details"]["retryAfterSeconds"]), (&json!("AlreadyExists"), &json!(1)));
+    assert!(refused["message"].as_str().unwrap().ends_with("not able to generate a unique name for the object"), "{refused}");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use tokio_tungstenite::{
     tungstenite::{
         Message,
         handshake::derive_accept_key,
-        protocol::{CloseFrame, Role, frame::coding::CloseCode},
+        protocol::{CloseFrame, frame::coding::CloseCode},
     },
 };
 
@@ -55,10 +55,7 @@ impl Socket {
         let upgrade = self.upgrade;
         call.go_on(async move {
             match upgrade.await {
-                Ok(connection) => {
-                    let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, None).await;
-                    send(socket, frames, encoding).await;
-                }
+                Ok(connection) => send(response::socket::open(TokioIo::new(connection)).await, frames, encoding).await,
                 Err(error) => tracing::debug!(%error, "a WebSocket did not come about"),
             }
         });
@@ -109,6 +106,8 @@ fn message(frame: Bytes, encoding: Encoding) -> Message {
 
 #[cfg(test)]
 mod tests {
+    use tokio_tungstenite::tungstenite::protocol::Role;
+
     use super::*;
 
     #[test]
@@ -121,7 +120,7 @@ mod tests {
     async fn frames_arrive_as_messages_until_they_end() {
         let (near, far) = tokio::io::duplex(1024);
         let (sender, frames) = mpsc::channel(4);
-        let server = WebSocketStream::from_raw_socket(near, Role::Server, None).await;
+        let server = response::socket::open(near).await;
         tokio::spawn(send(server, frames, Encoding::Json));
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
         assert!(sender.send(Bytes::from_static(b"{\"type\":\"ADDED\"}\n")).await.is_ok());

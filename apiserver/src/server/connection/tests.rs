@@ -21,10 +21,14 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A client's end of a connection.
 fn connect(handle: &Handle, client: Peer) -> DuplexStream {
+    connect_with(handle, client, PATIENCE)
+}
+
+fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (Turns::default(), CancellationToken::new());
-    tokio::spawn(converse(near, Conversation { server, client, address: None, calls, leaving }, PATIENCE));
+    tokio::spawn(converse(near, Conversation { server, client, address: None, calls, leaving }, patience));
     far
 }
 
@@ -133,4 +137,63 @@ async fn pages_of_allowed_origins_may_ask_and_are_nobody_by_that() {
     assert_eq!(ask("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
     assert_eq!(ask("GET", "https://shop.example").await, (403, [true; 2]));
     assert_eq!(ask("OPTIONS", "https://shop.example.org").await, (403, [false; 2]));
+}
+
+/// The head of a request that makes a config map, without its end.
+const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
+
+/// A connection on which a request is begun.
+async fn begun(handle: &Handle, more: &str) -> DuplexStream {
+    let mut far = connect_with(handle, admin(), IDLE_TIMEOUT);
+    far.write_all(format!("{POST}{more}").as_bytes()).await.unwrap();
+    far
+}
+
+async fn code(hears: &mut (impl AsyncRead + Unpin)) -> u16 {
+    let mut line = [0_u8; 12];
+    tokio::time::timeout(IDLE_TIMEOUT, hears.read_exact(&mut line)).await.unwrap().unwrap();
+    String::from_utf8_lossy(&line[9..]).parse().unwrap()
+}
+
+/// What a second client hears who makes a config map.
+async fn code_of_another(handle: &Handle, name: &str) -> u16 {
+    let body = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string();
+    code(&mut begun(handle, &format!("content-length: {}\r\n\r\n{body}", body.len())).await).await
+}
+
+#[tokio::test]
+async fn others_are_served_amid_bombs_depths_and_floods() {
+    let handle = testing::server().await;
+    let head = |media: &str, length: usize| format!("content-type: application/{media}\r\ncontent-length: {length}\r\n\r\n");
+    let level = |level: usize| format!("a{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9));
+    let bomb = format!("a0: &a0 [x]\n{}", (1..12).map(level).collect::<String>());
+    let deep = format!("{{\"metadata\":{{\"name\":\"deep\"}},\"data\":{}{}}}", "[".repeat(10_000), "]".repeat(10_000));
+    for (name, first, rest, refusal) in [
+        ("bomb", head("yaml", bomb.len()), bomb, 400),
+        ("deep", head("json", deep.len()), deep, 400),
+        ("huge", head("json", 100 << 20), " ".repeat(4 << 20), 413),
+        ("flood", "x: y\r\n".repeat(HEADERS_MAX / 2), "x: y\r\n".repeat(HEADERS_MAX) + "\r\n", 431),
+    ] {
+        let (mut hears, mut says) = tokio::io::split(begun(&handle, &first).await);
+        assert_eq!(code_of_another(&handle, name).await, 201, "{name}");
+        // The server need not listen to the end.
+        let saying = tokio::spawn(async move { says.write_all(rest.as_bytes()).await });
+        assert_eq!(code(&mut hears).await, refusal, "{name}");
+        assert_eq!(code_of_another(&handle, &format!("after-{name}")).await, 201, "{name}");
+        saying.abort();
+    }
+}
+
+#[tokio::test]
+async fn slow_senders_hold_up_nobody_and_are_refused_in_the_end() {
+    let handle = testing::server().await;
+    let mut slow = Vec::new();
+    for _ in 0..20 {
+        slow.push(begun(&handle, "content-length: 1000\r\n\r\n{").await);
+    }
+    assert_eq!(code_of_another(&handle, "meanwhile").await, 201);
+    tokio::time::pause();
+    for far in &mut slow {
+        assert_eq!(code(far).await, 504);
+    }
 }

@@ -23,24 +23,25 @@ const TRIES: (u32, Duration) = (5, Duration::from_millis(50));
 pub struct Reader {
     path: PathBuf,
     file: Arc<File>,
+    /// Bytes that are still to be read of what was there at the opening; `None` for a log that is followed.
+    left: Option<u64>,
 }
 
 impl Reader {
-    /// Opens the log, at its last `tail` lines where there are so many.
-    pub async fn open(path: PathBuf, tail: Option<usize>) -> io::Result<Self> {
+    /// Opens the log, at its last `tail` lines where there are so many. Unless it is followed, it ends where it does now.
+    pub async fn open(path: PathBuf, tail: Option<usize>, follow: bool) -> io::Result<Self> {
         let mut tries = 1;
         loop {
             let wanted = path.clone();
             let opened = blocking(move || {
                 let mut file = File::open(wanted)?;
-                if let Some(lines) = tail {
-                    let offset = tail::offset(&mut file, lines)?;
-                    file.seek(SeekFrom::Start(offset))?;
-                }
-                Ok(file)
+                let end = file.metadata()?.len();
+                let offset = tail.map_or(Ok(0), |lines| tail::offset(&mut file, end, lines))?;
+                file.seek(SeekFrom::Start(offset))?;
+                Ok((file, end - offset))
             });
             match opened.await {
-                Ok(file) => return Ok(Self { path, file: Arc::new(file) }),
+                Ok((file, there)) => return Ok(Self { path, file: Arc::new(file), left: (!follow).then_some(there) }),
                 Err(error) if error.kind() == io::ErrorKind::NotFound && tries < TRIES.0 => {}
                 Err(error) => return Err(error),
             }
@@ -51,7 +52,12 @@ impl Reader {
 
     /// What comes next; nothing where nothing more is written yet.
     pub async fn next(&mut self) -> io::Result<Vec<u8>> {
-        let chunk = self.read().await?;
+        let mut chunk = self.read().await?;
+        if let Some(left) = &mut self.left {
+            chunk.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
+            *left -= chunk.len() as u64;
+            return Ok(chunk);
+        }
         if !chunk.is_empty() {
             return Ok(chunk);
         }
@@ -121,7 +127,7 @@ mod tests {
         let (log, old) = (folder.path().join("0.log"), folder.path().join("0.log.1"));
         let mut writer = fs::File::create(&log).unwrap();
         writer.write_all(b"1\n2\n").unwrap();
-        let mut reader = Reader::open(log.clone(), Some(1)).await.unwrap();
+        let mut reader = Reader::open(log.clone(), Some(1), true).await.unwrap();
         assert_eq!(all(&mut reader).await, "2\n");
         fs::rename(&log, &old).unwrap();
         writer.write_all(b"3\n").unwrap();
@@ -133,6 +139,15 @@ mod tests {
         assert_eq!(all(&mut reader).await, "4\n5\n");
         writer.write_all(b"6\n").unwrap();
         assert_eq!(all(&mut reader).await, "6\n");
-        assert!(Reader::open(folder.path().join("none"), None).await.is_err());
+        assert!(Reader::open(folder.path().join("none"), None, true).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn who_does_not_follow_gets_no_more_lines_than_were_asked_for() {
+        let mut log = tempfile::NamedTempFile::new().unwrap();
+        log.write_all(b"1\n2\n").unwrap();
+        let mut reader = Reader::open(log.path().to_owned(), Some(1), false).await.unwrap();
+        log.write_all(b"3\n").unwrap();
+        assert_eq!(all(&mut reader).await, "2\n");
     }
 }

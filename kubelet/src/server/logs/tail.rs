@@ -12,9 +12,8 @@ fn is_partial(entry: &[u8]) -> bool {
     entry.splitn(4, |byte| *byte == b' ').nth(2) == Some(b"P")
 }
 
-/// Offset at which the last `lines` lines begin.
-pub fn offset(log: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
-    let end = log.seek(SeekFrom::End(0))?;
+/// Offset at which the last `lines` lines before `end` begin.
+pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Result<u64> {
     let mut left = lines;
     if left == 0 {
         return Ok(end);
@@ -101,11 +100,11 @@ mod tests {
         }
         let mut log = Counted(io::Cursor::new(entries.concat().into_bytes()), 0);
         for lines in [1, 2, 3, 700, 5000, starts.len()] {
-            assert_eq!(offset(&mut log, lines).unwrap(), starts[starts.len() - lines], "{lines}");
+            assert_eq!(offset(&mut log, end, lines).unwrap(), starts[starts.len() - lines], "{lines}");
         }
-        assert_eq!(offset(&mut log, starts.len() + 1).unwrap(), 0);
+        assert_eq!(offset(&mut log, end, starts.len() + 1).unwrap(), 0);
         log.1 = 0;
-        offset(&mut log, 10).unwrap();
+        offset(&mut log, end, 10).unwrap();
         assert!(log.1 as u64 <= BLOCK_BYTES, "{} bytes for ten lines", log.1);
         let last = end_of(&mut log).unwrap();
         assert!(last.len() > 60_000 && last.starts_with(b"2026") && last.ends_with(entries[19_999].as_bytes()));

@@ -4,16 +4,13 @@
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use tokio::{sync::mpsc, task::JoinSet};
-use tokio_tungstenite::{
-    WebSocketStream,
-    tungstenite::{Message, protocol::Role},
-};
+use tokio_tungstenite::tungstenite::Message;
 
 use super::{
     Connection, MESSAGES_MAX,
     port_forward::{Output, Target},
     queue,
-    websocket::{Protocol, closing},
+    websocket::{Protocol, closing, socket_of},
 };
 
 /// Ports of one connection: a channel's number is one byte.
@@ -35,7 +32,7 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
 
 /// Forwards ports until the pod has closed them all, or the client has gone.
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
-    let (mut sink, mut source) = WebSocketStream::from_raw_socket(connection, Role::Server, None).await.split();
+    let (mut sink, mut source) = socket_of(connection).await.split();
     let (said, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
     let (inputs, contents): (Vec<_>, Vec<_>) = ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
     let incoming = async {

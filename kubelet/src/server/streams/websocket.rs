@@ -18,7 +18,7 @@ use tokio_tungstenite::{
     tungstenite::{
         Message,
         handshake::derive_accept_key,
-        protocol::{CloseFrame, Role, frame::coding::CloseCode},
+        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
     },
 };
 
@@ -32,6 +32,8 @@ const SIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// Bytes in flight between a tunnel and what speaks through it.
 const TUNNEL_BYTES: usize = 64 * 1024;
+/// Longest message, and the most that waits for a client who pings and never reads. Python sends a file as one message.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// How channels and results are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,12 +152,19 @@ pub fn closing() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
 }
 
+/// The server's end of a connection that has become a WebSocket.
+pub async fn socket_of<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
+    let most = Some(MESSAGE_BYTES_MAX);
+    let config = WebSocketConfig::default().max_frame_size(most).max_message_size(most).max_write_buffer_size(MESSAGE_BYTES_MAX);
+    WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
+}
+
 /// The client of a command.
 pub async fn connect<S>(connection: S, protocol: Protocol, wanted: Wanted) -> Remote
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let socket = WebSocketStream::from_raw_socket(connection, Role::Server, None).await;
+    let socket = socket_of(connection).await;
     let (mut sink, mut source) = socket.split();
     let (sender, incoming) = mpsc::channel(MESSAGES_MAX);
     let (outgoing, mut said) = mpsc::channel::<Outgoing>(MESSAGES_MAX);
@@ -206,7 +215,7 @@ where
 
 /// A connection of bytes that travel in binary messages.
 pub async fn tunnel(connection: Connection) -> tokio::io::DuplexStream {
-    let socket = WebSocketStream::from_raw_socket(connection, Role::Server, None).await;
+    let socket = socket_of(connection).await;
     let (mut sink, mut source) = socket.split();
     let (near, far) = tokio::io::duplex(TUNNEL_BYTES);
     let (mut from, mut to) = tokio::io::split(far);
@@ -306,5 +315,17 @@ mod tests {
         assert_eq!(v5.incoming(size), Some(Incoming::Size(80, 24)));
         assert_eq!(v5.incoming(Message::binary(b"\xff\x00".to_vec())), Some(Incoming::EndOfInput));
         assert_eq!(v5.incoming(Message::binary(Vec::new())), None);
+    }
+
+    #[tokio::test]
+    async fn a_message_may_be_a_file_and_not_endless() {
+        for (more, taken) in [(0_u8, Some(MESSAGE_BYTES_MAX)), (1, None)] {
+            // Two frames of one message, with masks that change nothing.
+            let head = [vec![0x02, 0xff], u64::try_from(MESSAGE_BYTES_MAX).unwrap().to_be_bytes().to_vec(), vec![0; 4]].concat();
+            let last = vec![0x80, 0x80 | more, 0, 0, 0, 0];
+            let said: Vec<u8> = [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
+            let mut socket = socket_of(tokio::io::join(said.as_slice(), tokio::io::sink())).await;
+            assert_eq!(socket.next().await.unwrap().ok().map(|message| message.len()), taken);
+        }
     }
 }

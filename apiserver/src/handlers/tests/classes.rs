@@ -1,0 +1,41 @@
+//! What names no class gets the default one.
+
+use super::*;
+
+/// Makes `class` the default one, which objects with that `spec` get from then on, unless their `field` names another.
+async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value, field: &str) {
+    let handle = testing::server().await;
+    let class_of = async |name: &str, own: Option<&str>| {
+        let mut object = json!({"metadata": {"name": name}, "spec": spec});
+        if let Some(own) = own {
+            object["spec"][field] = json!(own);
+        }
+        let created = post(&handle, objects, &object).await;
+        assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
+        created.json()["spec"][field].take()
+    };
+    assert_eq!(class_of("early", None).await, Value::Null);
+    let created = post(&handle, classes, class).await;
+    assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
+    handle.server().storage.wait_for(version(&created.json())).await.unwrap();
+    assert_eq!(class_of("late", None).await, class["metadata"]["name"]);
+    assert_eq!(class_of("choosy", Some("other")).await, "other");
+}
+
+#[tokio::test]
+async fn a_claim_that_names_no_class_gets_the_default_one() {
+    let metadata = json!({"name": "usual", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}});
+    let class = json!({"metadata": metadata, "provisioner": "example.com/disks"});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    check_default("/apis/storage.k8s.io/v1/storageclasses", &class, claims, &spec, "storageClassName").await;
+}
+
+#[tokio::test]
+async fn an_ingress_that_names_no_class_gets_the_default_one() {
+    let metadata = json!({"name": "usual", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}});
+    let class = json!({"metadata": metadata, "spec": {"controller": "example.com/doors"}});
+    let spec = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
+    let ingresses = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+    check_default("/apis/networking.k8s.io/v1/ingressclasses", &class, ingresses, &spec, "ingressClassName").await;
+}

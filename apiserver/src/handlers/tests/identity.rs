@@ -1,0 +1,62 @@
+//! Who somebody is, whose a token is, and where others find the keys of tokens.
+
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+
+use super::*;
+use crate::auth::UserInfo;
+
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+
+/// A token of a new account `a`.
+async fn token(handle: &Handle) -> String {
+    let account = post(handle, ACCOUNTS, &json!({"metadata": {"name": "a"}})).await.json();
+    handle.server().storage.wait_for(version(&account)).await.unwrap();
+    let issued = post(handle, &format!("{ACCOUNTS}/a/token"), &json!({"spec": {"audiences": ["vault"]}})).await;
+    assert_eq!(issued.code, StatusCode::CREATED, "{}", issued.json());
+    issued.json()["status"]["token"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn who_asks_is_told_who_they_are_whatever_they_say() {
+    let (handle, path) = (testing::server().await, "/apis/authentication.k8s.io/v1/selfsubjectreviews");
+    let mut ann = UserInfo::authenticated("ann", ["system:masters"]);
+    ann.extra.insert("scopes".to_owned(), vec!["all".to_owned()]);
+    let review = json!({"metadata": {}, "status": {"userInfo": {"username": "bob", "uid": "0"}}});
+    let (code, answer) = testing::call(&handle, &ann, Method::POST, path, &review).await;
+    assert_eq!(code, StatusCode::CREATED, "{answer}");
+    let known = json!({"username": "ann", "groups": ["system:masters", "system:authenticated"], "extra": {"scopes": ["all"]}});
+    assert_eq!(answer["status"]["userInfo"], known);
+}
+
+#[tokio::test]
+async fn a_token_that_was_requested_passes_a_review_for_its_audience_alone() {
+    let handle = testing::server().await;
+    let token = token(&handle).await;
+    for (audience, user) in [("vault", json!("system:serviceaccount:default:a")), ("other", Value::Null)] {
+        let review = json!({"spec": {"token": token, "audiences": [audience]}});
+        let answer = post(&handle, "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
+        let status = answer.json()["status"].take();
+        assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
+        assert_eq!((status["authenticated"] == true, &status["user"]["username"]), (user.is_string(), &user), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn the_issuer_of_a_token_leads_to_the_key_that_it_names() {
+    let handle = testing::server().await;
+    let token = token(&handle).await;
+    let part = |index: usize| -> Value {
+        serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(index).unwrap()).unwrap()).unwrap()
+    };
+    let (head, claims) = (part(0), part(1));
+    let document = get(&handle, "/.well-known/openid-configuration").await.json();
+    assert_eq!(document["issuer"], claims["iss"]);
+    assert_eq!(document["id_token_signing_alg_values_supported"], json!([head["alg"]]));
+    let path = document["jwks_uri"].as_str().unwrap().strip_prefix(claims["iss"].as_str().unwrap()).unwrap();
+    assert_eq!(path, "/openid/v1/jwks");
+    let keys = get(&handle, path).await;
+    assert_eq!(keys.headers["content-type"], "application/jwk-set+json");
+    let key = keys.json()["keys"][0].take();
+    assert!(key["kid"].is_string() && key["kid"] == head["kid"], "{key} for {head}");
+    assert!(key["x"].is_string() && key["d"].is_null(), "the public half alone: {key}");
+}

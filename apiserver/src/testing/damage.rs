@@ -1,0 +1,29 @@
+//! Valid input with damage: bits flipped, pieces cut out, put in from elsewhere or made up, the end lost.
+
+use proptest::{collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner};
+
+/// Longest piece that is cut out or put in.
+const PIECE_MAX: usize = 24;
+
+/// So many copies with one to three injuries each, the same in every run. None is as it was.
+pub fn damaged(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
+    let injuries = vec((0..8_u8, any::<Index>(), any::<Index>(), any::<u8>()), 1..4);
+    let mut runner = TestRunner::deterministic();
+    let copy = || {
+        let mut bytes = valid.to_vec();
+        for (kind, at, from, byte) in injuries.new_tree(&mut runner).unwrap().current() {
+            let (at, length) = (at.index(bytes.len() + 1), 1 + usize::from(byte) % PIECE_MAX);
+            let mut rest = bytes.split_off(at);
+            match (kind, rest.first().copied()) {
+                (0..=2, Some(first)) => rest[0] = first ^ (1 << (byte % 8)),
+                (3, _) => rest = rest.split_off(length.min(rest.len())),
+                (4 | 5, _) => bytes.extend(valid.iter().skip(from.index(valid.len())).take(length)),
+                (6, _) => rest.clear(),
+                _ => bytes.push(byte),
+            }
+            bytes.append(&mut rest);
+        }
+        bytes
+    };
+    std::iter::repeat_with(copy).filter(|bytes| bytes.as_slice() != valid).take(count).collect()
+}

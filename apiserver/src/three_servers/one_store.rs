@@ -1,0 +1,199 @@
+//! What depends on how far each server has come, and on time.
+//!
+//! Method: three API servers over one store in memory, in paused time. The test says when a server's feed is held back, so that
+//! no election and no speed of a machine decides anything.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{Method, StatusCode};
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::{kv::Kv, memory::MemoryStore};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{MAPS, create, get, version};
+use crate::{
+    auth::UserInfo,
+    service::{Handle, Options},
+    testing::{self, faulty::FaultyStore},
+};
+
+/// Time between the starts of two servers, and so between their attempts to compact.
+const APART: Duration = Duration::from_secs(100);
+
+struct Server {
+    handle: Handle,
+    member: Arc<FaultyStore>,
+}
+
+impl Server {
+    /// The one that makes the namespaces.
+    async fn first() -> Self {
+        let member = Arc::new(FaultyStore::member_of(&MemoryStore::new()));
+        let handle = testing::server_of(Options { kv: Arc::<FaultyStore>::clone(&member), ..testing::options() }).await;
+        Self { handle, member }
+    }
+
+    /// One more over the same store, a while later.
+    async fn another(&self) -> Self {
+        sleep(APART).await;
+        let member = Arc::new(FaultyStore::member_of(&self.member.whole));
+        let options = Options { kv: Arc::<FaultyStore>::clone(&member), ..self.handle.server().options.clone() };
+        Self { handle: testing::another(options).await, member }
+    }
+
+    async fn three() -> [Self; 3] {
+        let first = Self::first().await;
+        let second = first.another().await;
+        let third = second.another().await;
+        [first, second, third]
+    }
+
+    /// Hears of all that was written so far, and of nothing more.
+    async fn fall_behind(&self) {
+        self.handle.server().storage.catch_up().await.unwrap();
+        self.member.set_lagging(true);
+    }
+
+    async fn write(&self, method: Method, name: &str, body: &Value) -> (StatusCode, Value) {
+        testing::call(&self.handle, &UserInfo::apiserver(), method, &format!("{MAPS}/{name}"), body).await
+    }
+
+    /// Merges data into a map; the map as it is then.
+    async fn patch(&self, name: &str, data: Value) -> Value {
+        let (code, patched) = self.write(Method::PATCH, name, &json!({"data": data})).await;
+        assert_eq!(code, StatusCode::OK, "{patched}");
+        patched
+    }
+
+    /// What a watch tells in five seconds: the type of each event, with a name or the code of an error.
+    async fn watched(&self, from: i64) -> Vec<String> {
+        let answer = get(&self.handle, &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}")).await;
+        assert_eq!(answer.code, StatusCode::OK);
+        let told = |line: &str| {
+            let event: Value = serde_json::from_str(line).unwrap();
+            let (event_type, object) = (event["type"].as_str().unwrap(), &event["object"]);
+            match object["metadata"]["name"].as_str() {
+                Some(name) => format!("{event_type} {name}"),
+                None => format!("{event_type} {}", object["code"]),
+            }
+        };
+        std::str::from_utf8(&answer.body).unwrap().lines().map(told).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_from_a_stale_cache_is_computed_again() {
+    let [first, second, lagging] = Server::three().await;
+    create(&first.handle, "a").await;
+    let mut stale = first.patch("a", json!({"k": "old"})).await;
+    lagging.fall_behind().await;
+    second.patch("a", json!({"k": "new"})).await;
+
+    let patched = lagging.patch("a", json!({"mine": "1"})).await;
+    assert_eq!(patched["data"], json!({"k": "new", "mine": "1"}), "what another has written stays");
+
+    // By the cache this changes nothing.
+    let mut newest = lagging.patch("a", json!({"k": "old"})).await;
+    assert_eq!(newest["data"], json!({"k": "old", "mine": "1"}));
+    assert!(version(&newest) > version(&patched));
+
+    // By the cache this names the wrong version.
+    newest["data"] = json!({"k": "updated"});
+    let (code, updated) = lagging.write(Method::PUT, "a", &newest).await;
+    assert_eq!((code, &updated["data"]), (StatusCode::OK, &newest["data"]), "{updated}");
+
+    // And this the right one.
+    stale["data"] = json!({"k": "lost"});
+    let (code, refused) = lagging.write(Method::PUT, "a", &stale).await;
+    assert_eq!(code, StatusCode::CONFLICT, "{refused}");
+
+    let cached = get(&lagging.handle, &format!("{MAPS}/a?resourceVersion=0")).await.json();
+    assert_eq!(version(&cached), version(&stale), "it has lagged all the time");
+    let stored = get(&first.handle, &format!("{MAPS}/a")).await.json();
+    assert_eq!((version(&stored), &stored["data"]), (version(&updated), &updated["data"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_lags_answers_if_it_catches_up_within_three_seconds() {
+    let [first, second, lagging] = Server::three().await;
+    for (name, lag, code) in [("soon", 2900, StatusCode::OK), ("late", 3100, StatusCode::GATEWAY_TIMEOUT)] {
+        lagging.fall_behind().await;
+        let written = create(&first.handle, name).await;
+        let paths = [
+            format!("{MAPS}/{name}"),
+            format!("{MAPS}/{name}?resourceVersion={written}"),
+            format!("{MAPS}?resourceVersion={written}&resourceVersionMatch=NotOlderThan"),
+        ];
+        assert_eq!(version(&get(&second.handle, &paths[0]).await.json()), written, "the others do not wait for it");
+        let asked = futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
+        let (answers, ()) = tokio::join!(asked, async {
+            sleep(Duration::from_millis(lag)).await;
+            lagging.member.set_lagging(false);
+        });
+        for (path, answer) in paths.iter().zip(answers) {
+            let body = answer.json();
+            assert_eq!(answer.code, code, "{path}: {body}");
+            if code == StatusCode::OK {
+                assert_eq!(version(body.pointer("/items/0").unwrap_or(&body)), written, "{path}");
+            } else {
+                assert_eq!(body["details"]["causes"][0]["reason"], "ResourceVersionTooLarge", "{path}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_from_before_a_server_began_comes_from_history_until_that_is_compacted() {
+    let first = Server::first().await;
+    let second = first.another().await;
+    let from = create(&first.handle, "a").await;
+    create(&second.handle, "b").await;
+    assert_eq!(first.write(Method::DELETE, "a", &Value::Null).await.0, StatusCode::OK);
+    let changed = version(&second.patch("b", json!({"k": "v"})).await);
+    // Its window has none of this.
+    let late = second.another().await;
+
+    let all = ["ADDED b", "DELETED a", "MODIFIED b", "ADDED c"];
+    let (told, _) = tokio::join!(late.watched(from), async {
+        sleep(Duration::from_secs(1)).await;
+        create(&first.handle, "c").await
+    });
+    assert_eq!(told, all);
+
+    first.member.whole.compact(pb::CompactionRequest { revision: changed, physical: false }).await.unwrap();
+    assert_eq!(late.watched(from).await, ["ERROR 410"]);
+    assert_eq!(late.watched(changed).await, ["ADDED c"], "what is left of history is enough for this one");
+    assert_eq!(second.watched(from).await, all, "a window needs no history");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_server_compacts_what_is_five_minutes_old_and_another_takes_over() {
+    let begun = Instant::now();
+    let until = |seconds: u64| sleep_until(begun + Duration::from_secs(seconds));
+    // The first tries at 300 s, the second at 400 s, the third at 500 s, and each again every 300 s.
+    let servers = Server::three().await;
+    let compactions = || servers.each_ref().map(|server| server.member.compactions.lock().clone());
+    let counts = || compactions().map(|revisions| revisions.len());
+    let writer = &servers[2].handle;
+    let old = create(writer, "old").await;
+    until(350).await;
+    let newer = create(writer, "newer").await;
+    until(550).await;
+    assert_eq!(counts(), [0, 0, 0], "each has only taken note");
+
+    until(850).await;
+    assert_eq!(counts(), [1, 0, 0]);
+    assert!((old..newer).contains(&compactions()[0][0]), "at 600 s goes what was there at 300 s");
+
+    servers[0].handle.server().shutdown.cancel();
+    let newest = create(writer, "newest").await;
+    until(1150).await;
+    assert_eq!(counts(), [1, 1, 0]);
+    assert!((newer..newest).contains(&compactions()[1][0]), "at 1000 s goes what was there at 700 s");
+
+    let store = &servers[2].member.whole;
+    let rounds = pb::RangeRequest { key: "compact_rev_key".into(), ..pb::RangeRequest::default() };
+    assert!(store.range(pb::RangeRequest { revision: newer, ..rounds.clone() }).await.is_err(), "history is gone");
+    assert_eq!(store.range(rounds).await.unwrap().kvs[0].version, 3, "under the key that kube-apiserver compares too");
+}
