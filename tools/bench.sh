@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Measures against etcd in the same run, and a whole local cluster; prints a table and writes docs/benchmarks.md.
-# usage: tools/bench.sh KONTIKI LOAD API_LOAD POD_LOAD   (release builds; root; kubectl on the PATH)
+# Measures against etcd in the same run, and a whole local cluster; prints a table, from which docs/benchmarks.md is kept by hand.
+# usage: tools/bench.sh KONTIKI LOAD API_LOAD POD_LOAD   (release builds; root; kubectl and curl on the PATH)
 set -euo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
 kontiki=$1 load=$2 api_load=$3 pod_load=$4
@@ -29,12 +29,14 @@ resident() {
 
 . "$here/tools/bench/store.sh"
 . "$here/tools/bench/api.sh"
-# For trying: ONLY=store, ONLY=keys or ONLY=api, on the screen alone.
+. "$here/tools/bench/objects.sh"
+# For trying: ONLY=store, ONLY=keys, ONLY=objects or ONLY=api.
 case ${ONLY:-} in
   store) store_bench; store_rows; exit ;;
   keys) keys_bench; keys_rows; exit ;;
+  objects) objects_bench; objects_rows; exit ;;
   api) ;;
-  *) store_bench; keys_bench ;;
+  *) store_bench; keys_bench; objects_bench ;;
 esac
 
 say "one server"
@@ -104,6 +106,7 @@ A failover is the longest time without an answer to eight writers when the leade
 |--|--|--|--|--|
 $(store_rows)
 $(keys_rows)
+$(objects_rows)
 $(api_rows)
 | \`up\`: 3 servers and 2 agents, all nodes Ready | $up ms | | | 5 s |
 | one server: API ready after \`kontiki up\` was called, keys and namespaces made meanwhile | $alone s | | | 0.5 s after exec |
@@ -119,4 +122,3 @@ $api_rows
 The clients share the cores with the servers, which bounds what either side can show.
 "
 printf '%s\n' "$table"
-printf '%s' "$table" >"$here/docs/benchmarks.md"

@@ -141,6 +141,7 @@ returning() {
   echo $(($(now) - began)) >"$work/$1-return"
   kill -0 $loading 2>/dev/null || { say "$1 catches up for longer than $seconds s"; exit 1; }
   wait $loading
+  for n in 0 1 2; do awk '/VmHWM/ {print int($2 / 1024)}' "/proc/${pids[$1$n]}/status"; done | sort -n | tail -1 >"$work/$1-peak"
   stop_all
   rm -rf "$work/$1"?-of-3
 }
@@ -209,5 +210,6 @@ keys_rows() {
 | longest gap between answers to 8 slow writers while $keys keys are compacted and saved | $(of own slow 4) ms | etcd $etcd_version: $(of etcd slow 4) ms | | |
 | a member of three that has missed $keys keys answers | after $(cat "$work/own-return") ms | etcd $etcd_version: after $(cat "$work/etcd-return") ms | | |
 | longest gap between answers to 8 slow writers at the others meanwhile | $(of own beside 4) ms | etcd $etcd_version: $(of etcd beside 4) ms | | |
+| most that any of the three had resident | $(cat "$work/own-peak") MB | etcd $etcd_version: $(cat "$work/etcd-peak") MB | | |
 ROWS
 }
