@@ -1,4 +1,4 @@
-//! Checks that no mutation depends on, given what is right and what is wrong by hand. Each panics where its check errs.
+//! Checks that mutations prove in part or not at all, given what is right and what is wrong by hand. Each panics where its check errs.
 
 use std::collections::BTreeMap;
 

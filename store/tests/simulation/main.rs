@@ -10,6 +10,7 @@ mod clock;
 mod disk;
 mod entropy;
 mod faults;
+mod forgery;
 mod history;
 mod lease_trials;
 mod leases;

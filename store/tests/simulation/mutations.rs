@@ -2,6 +2,8 @@
 
 use kontiki_store::fault::Mistake;
 
+use crate::forgery::Forgery;
+
 /// A mistake of the store, or of the machine under it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Made {
@@ -9,6 +11,10 @@ pub enum Made {
     Store(Mistake),
     /// The disks say that they synced, and did not.
     LyingDisks,
+    /// The network hands on what nobody has sent.
+    Network(Forgery),
+    /// Until everything heals, the clocks run twice as fast as time, also in a world whose leases rely on them.
+    FastClocks,
 }
 
 /// One mistake, under a name, and how what finds it begins.
@@ -28,7 +34,7 @@ const fn store(name: &'static str, mistake: Mistake, found_by: &'static [&'stati
 }
 
 /// All of them.
-pub const MUTATIONS: [Mutation; 13] = [
+pub const MUTATIONS: [Mutation; 16] = [
     store("stale-read", Mistake::StaleRead, &["linearizability"], 1),
     store("skipped-event", Mistake::SkippedEvent, &["watch"], 1),
     store("repeated-event", Mistake::RepeatedEvent, &["watch"], 1),
@@ -48,6 +54,9 @@ pub const MUTATIONS: [Mutation; 13] = [
         148,
     ),
     Mutation { name: "lying-disks", made: Made::LyingDisks, found_by: &["linearizability", "watch"], seed: 12 },
+    Mutation { name: "replayed-answer", made: Made::Network(Forgery::ReplayedAnswer), found_by: &["linearizability"], seed: 2 },
+    Mutation { name: "altered-entry", made: Made::Network(Forgery::AlteredEntry), found_by: &["hash_kv"], seed: 1 },
+    Mutation { name: "fast-clocks", made: Made::FastClocks, found_by: &["lease"], seed: 1 },
 ];
 
 /// The mutation of a name.

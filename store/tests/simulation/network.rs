@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{Error as IoError, ErrorKind};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
 use crate::entropy::mix;
+use crate::forgery::{Forgery, Side, Tap};
 use crate::trace::Trace;
 
 /// Connections that wait to be taken by a member.
@@ -39,6 +40,7 @@ pub struct Network {
     latency: Latency,
     trace: Arc<Trace>,
     inner: Mutex<Inner>,
+    forgery: OnceLock<Forgery>,
 }
 
 #[derive(Default)]
@@ -52,7 +54,12 @@ struct Inner {
 impl Network {
     /// With nobody on it.
     pub fn new(seed: u64, latency: Latency, trace: Arc<Trace>) -> Arc<Self> {
-        Arc::new(Self { seed, latency, trace, inner: Mutex::default() })
+        Arc::new(Self { seed, latency, trace, inner: Mutex::default(), forgery: OnceLock::new() })
+    }
+
+    /// On all connections that are made from now on, it hands on something else than was sent.
+    pub fn forge(&self, forgery: Forgery) {
+        self.forgery.get_or_init(|| forgery);
     }
 
     /// A member is there from now on; what comes in for it.
@@ -122,9 +129,10 @@ impl Network {
         };
         let (there, back) = (pipe(from, to), pipe(to, from));
         self.trace.note(format_args!("net {from}>{to} connects"));
-        let accepted = Stream { reads: there.clone(), writes: back.clone() };
+        let tap = self.forgery.get().copied().map(Tap::new);
+        let accepted = Stream { reads: there.clone(), writes: back.clone(), side: Side::Called, tap: tap.clone() };
         entrance.try_send(Ok(Connection::clear(Box::new(accepted)))).map_err(|_| ErrorKind::ConnectionRefused)?;
-        Ok(Box::new(Stream { reads: back, writes: there }))
+        Ok(Box::new(Stream { reads: back, writes: there, side: Side::Caller, tap }))
     }
 
     /// When something that is sent now arrives. Not drawn from a shared generator: how many pieces a
@@ -218,6 +226,8 @@ impl Flow {
 struct Stream {
     reads: Arc<Pipe>,
     writes: Arc<Pipe>,
+    side: Side,
+    tap: Option<Arc<Mutex<Tap>>>,
 }
 
 impl AsyncRead for Stream {
@@ -249,7 +259,11 @@ impl AsyncWrite for Stream {
         if self.reads.flow.lock().reset {
             return Poll::Ready(Err(IoError::from(ErrorKind::BrokenPipe)));
         }
-        self.writes.push(Parcel::Bytes(Bytes::copy_from_slice(bytes)));
+        let mut sent = Bytes::copy_from_slice(bytes);
+        if let Some(tap) = &self.tap {
+            sent = tap.lock().pass(self.side, sent);
+        }
+        self.writes.push(Parcel::Bytes(sent));
         Poll::Ready(Ok(bytes.len()))
     }
 

@@ -117,6 +117,8 @@ pub fn run(seed: u64, mistake: Option<Made>, root: &Path) -> Report {
     match mistake {
         Some(Made::Store(mistake)) => kontiki_store::fault::make(mistake),
         Some(Made::LyingDisks) => world.members.iter().for_each(|member| member.disk.lies.store(true, Ordering::SeqCst)),
+        Some(Made::Network(forgery)) => world.network.forge(forgery),
+        Some(Made::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
         None => {}
     }
     let error = world.live().err();
