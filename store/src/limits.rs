@@ -80,6 +80,21 @@ pub const LOOKUPS_MAX: usize = 512;
 /// Bytes of what is remembered so, twice, and one value more each time.
 pub const LOOKUPS_BYTES_MAX: usize = 128 * 1024;
 
+/// Keys of a span whose number is remembered, when it is made: a page of a list walks about as many beyond its own, and adds up the rest.
+pub const SPAN_KEYS: usize = 512;
+
+/// Revisions in which keys of a span came or went that it remembers, 16 bytes each. For an older one it is walked once.
+pub const SPAN_STEPS_MAX: usize = 128;
+
+/// Bytes of a key at which a span begins.
+pub const SPAN_BOUND_BYTES_MAX: usize = 1024;
+
+/// Keys that there have to be for each span, which takes 3.3 KB at most: under 40 bytes a key.
+pub const KEYS_FOR_A_SPAN: usize = 128;
+
+/// Spans that there may be however few keys there are.
+pub const SPANS_ALWAYS: usize = 64;
+
 /// Bytes of one message between peers: a batch of large entries fits.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 

@@ -108,6 +108,7 @@ filled() {
   "$load" "$end" 1 600 0 wait >/dev/null
   echo $(($(now) - began)) >"$work/$1-start"
   echo "$memory $(anonymous_of "${pids[${1}0]}") $before" >"$work/$1-memory"
+  figures "$end" 1 5 0 page >"$work/$1-page"
   # A tenth once more, so that there is something to compact.
   figures "$end" 256 3600 $fill_bytes fill $((keys / 10)) >/dev/null
   figures "$end" 8 $seconds 256 slow >"$work/$1-slow" &
@@ -207,6 +208,7 @@ keys_rows() {
 | $keys keys of 1 KB, 1 member: put by 256 writers | $(figure own fill) | etcd $etcd_version: $(figure etcd fill) | $(ratio "$(of own fill 1)" "$(of etcd fill 1)") | |
 | resident with $keys keys | $(memory_of own) | etcd $etcd_version: $(memory_of etcd) | | 40 bytes a key beyond caches |
 | first answer with $keys keys, after kill -9 | $(cat "$work/own-start") ms | etcd $etcd_version: $(cat "$work/etcd-start") ms | | |
+| pages of 500 of $keys keys, 1 client | $(figure own page) | etcd $etcd_version: $(figure etcd page) | $(ratio "$(of own page 1)" "$(of etcd page 1)") | |
 | longest gap between answers to 8 slow writers while $keys keys are compacted and saved | $(of own slow 4) ms | etcd $etcd_version: $(of etcd slow 4) ms | | |
 | a member of three that has missed $keys keys answers | after $(cat "$work/own-return") ms | etcd $etcd_version: after $(cat "$work/etcd-return") ms | | |
 | longest gap between answers to 8 slow writers at the others meanwhile | $(of own beside 4) ms | etcd $etcd_version: $(of etcd beside 4) ms | | |

@@ -6,6 +6,7 @@
 
 pub mod check;
 pub mod compare;
+pub mod counts;
 pub mod range;
 mod removed;
 pub mod select;

@@ -396,6 +396,7 @@ impl<'a> Writer<'a> {
         }
         fail_points::reach(Moment::BeforeCommit);
         self.database.write_counted(self.batch, self.growth)?;
+        super::counting::note(self.database, &self.applied.changes);
         fail_points::reach(Moment::AfterCommit);
         Ok(self.applied)
     }

@@ -16,6 +16,7 @@ use super::lookups::Lookups;
 use super::rocks::Budget;
 use crate::auth::Auth;
 use crate::folder::Passing;
+use crate::mvcc::counts::Counts;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::raft::wire;
 
@@ -157,6 +158,8 @@ pub struct Database {
     size: Mutex<Size>,
     /// The bytes of it, for each put that asks whether there is room.
     bytes: AtomicI64,
+    /// How many keys there are where, as far as somebody has asked.
+    pub(super) counts: Mutex<Counts>,
     /// Whether history before the compacted revision may be there in part: somebody began to remove it and did not end.
     pub torn: AtomicBool,
 }
@@ -186,8 +189,10 @@ impl Database {
             replaced: OnceLock::new(),
             size: Mutex::default(),
             bytes: AtomicI64::new(0),
+            counts: Mutex::new(Counts::new(0)),
             torn: AtomicBool::new(false),
         };
+        *database.counts.lock() = Counts::new(database.number(REVISION)?);
         let is_clean = database.number(CLEANED)? >= database.number(COMPACTED)?;
         database.torn.store(!is_clean, Ordering::Relaxed);
         let size = database.load_size()?;

@@ -9,6 +9,7 @@
 pub mod apply;
 pub mod cluster;
 pub mod compact;
+mod counting;
 pub mod database;
 pub mod encoded;
 pub mod history;

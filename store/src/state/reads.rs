@@ -65,10 +65,10 @@ impl State {
             let mut answer = Answer::new(encoded::head(room, &self.header(present.revision)));
             let count = match self.lately(&range.start, revision) {
                 Some(found) => {
-                    found.iter().for_each(|kv| add(request, &mut answer, limit, &kv.into()));
+                    found.iter().take(limit).for_each(|kv| add(request, &mut answer, &kv.into()));
                     usize::from(found.is_some())
                 }
-                None => self.visit(present, &range, revision, |found| add(request, &mut answer, limit, found))?,
+                None => self.visit(present, &range, revision, limit, |found| add(request, &mut answer, found))?,
             };
             Ok((revision, finish(request, answer, limit, count).into()))
         })
@@ -95,18 +95,22 @@ impl State {
     fn body(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize) -> Result<Body, Error> {
         self.whole(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
-            let (mut answer, mut left) = (Answer::new(Vec::with_capacity(encoded::FIRST_BYTES)), limit);
-            let count = self.visit(present, range, revision, |found| {
-                add(request, &mut answer, left, found);
-                left = left.saturating_sub(1);
-            })?;
+            let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
+            let count = self.visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
             let pieces = finish(request, answer, limit, count).into_iter().map(room::written).collect();
             Ok((revision, Body { revision: present.revision, pieces }))
         })
     }
 
-    fn visit(&self, present: &Present, range: &KeyRange, revision: i64, call: impl FnMut(&Version<'_>)) -> Result<usize, Error> {
-        view::visit(&present.database, range, revision, call).map_err(|error| self.unreadable(&error))
+    fn visit(
+        &self,
+        present: &Present,
+        range: &KeyRange,
+        revision: i64,
+        limit: usize,
+        call: impl FnMut(&Version<'_>),
+    ) -> Result<usize, Error> {
+        view::visit(&present.database, range, revision, limit, call).map_err(|error| self.unreadable(&error))
     }
 
     /// Whether a read is small enough for the thread that asks.
@@ -138,11 +142,9 @@ impl State {
     }
 }
 
-/// Adds a key to an answer that has room for so many more.
-fn add(request: &pb::RangeRequest, answer: &mut Answer, left: usize, found: &Version<'_>) {
-    if left > 0 {
-        answer.add(&Version { value: if request.keys_only { &[] } else { found.value }, ..*found });
-    }
+/// Adds a key to an answer.
+fn add(request: &pb::RangeRequest, answer: &mut Answer, found: &Version<'_>) {
+    answer.add(&Version { value: if request.keys_only { &[] } else { found.value }, ..*found });
 }
 
 /// The whole of an answer: there are so many keys, and it may have so many.

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use kontiki_proto::mvccpb::KeyValue;
 use rocksdb::{DBRawIteratorWithThreadMode, DBWithThreadMode, ErrorKind, MultiThreaded, ReadOptions, ReadTier};
 
+use super::counting;
 use super::database::{Database, KEYS, Size, StateError};
 use super::keys::{self, Version};
 use crate::mvcc::range::{KeyRange, RangeEnd};
@@ -189,53 +190,71 @@ impl Copies {
     }
 }
 
-/// Calls something for each key of an interval as it is stored, those of a single one too; returns how many there are.
+/// Calls something for the first keys of an interval as they are stored, that of a single one too; returns how many there are in all.
 pub fn visit(
     database: &Database,
     range: &KeyRange,
     revision: i64,
+    limit: usize,
     mut call: impl FnMut(&Version<'_>),
 ) -> Result<usize, StateError> {
     if range.end == RangeEnd::Single {
-        return Ok(usize::from(Newest::new(database).find(&range.start, revision, |found| call(&found))?.is_some()));
+        let found = Newest::new(database).find(&range.start, revision, |found| (limit > 0).then(|| call(&found)))?;
+        return Ok(usize::from(found.is_some()));
     }
-    let mut count = 0;
-    each(database, range, revision, |key, revision, record| {
-        count += 1;
+    page(database, range, revision, limit, |key, revision, record| {
         call(&Version::of(&keys::unescaped(key), revision, record).ok_or(StateError::Damaged("version"))?);
         Ok(())
-    })?;
-    Ok(count)
+    })
 }
 
 fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
-    let limit = wanted.limit.unwrap_or(usize::MAX);
-    let (mut found, mut copies) = (Found::default(), Copies::default());
-    each(database, range, wanted.revision, |key, revision, record| {
-        found.count += 1;
-        if found.kvs.len() < limit {
-            let key = copies.of(&keys::unescaped(key));
-            let kv = keys::key_value(key, revision, record, |value| if wanted.values { copies.of(value) } else { Bytes::new() });
-            found.kvs.push(kv.ok_or(StateError::Damaged("version"))?);
-        }
+    let (mut kvs, mut copies) = (Vec::new(), Copies::default());
+    let count = page(database, range, wanted.revision, wanted.limit.unwrap_or(usize::MAX), |key, revision, record| {
+        let key = copies.of(&keys::unescaped(key));
+        let kv = keys::key_value(key, revision, record, |value| if wanted.values { copies.of(value) } else { Bytes::new() });
+        kvs.push(kv.ok_or(StateError::Damaged("version"))?);
         Ok(())
     })?;
-    Ok(found)
+    Ok(Found { kvs, count })
 }
 
-/// Calls something for each live key of an interval at a revision: escaped key, its revision, its record.
-fn each(
+/// As [`each`], and counts: those beyond the limit too.
+fn page(
     database: &Database,
     range: &KeyRange,
     at: i64,
+    limit: usize,
+    call: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
+) -> Result<usize, StateError> {
+    match each(database, range, at, limit, call)? {
+        Walked::All(count) => Ok(count),
+        Walked::Before(start) => Ok(limit + counting::count(database, &KeyRange { start, end: range.end.clone() }, at)?),
+    }
+}
+
+/// How far [`each`] came.
+pub(super) enum Walked {
+    /// To the end, over so many keys.
+    All(usize),
+    /// To its limit; this is the next key.
+    Before(Bytes),
+}
+
+/// Calls something for each live key of an interval at a revision, up to a limit: escaped key, its revision, its record.
+pub(super) fn each(
+    database: &Database,
+    range: &KeyRange,
+    at: i64,
+    limit: usize,
     mut call: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
-) -> Result<(), StateError> {
+) -> Result<Walked, StateError> {
     let mut options = ReadOptions::default();
     // Filters know single keys alone.
     options.set_total_order_seek(true);
     if let RangeEnd::Before(end) = &range.end {
         if end <= &range.start {
-            return Ok(());
+            return Ok(Walked::All(0));
         }
         options.set_iterate_upper_bound(keys::escaped_open(end));
     }
@@ -243,7 +262,7 @@ fn each(
     iterator.seek(keys::escaped_open(&range.start));
     // The key that was decided last, whose other versions are older; and steps taken over them.
     let mut decided: Vec<u8> = Vec::new();
-    let mut steps = 0;
+    let (mut steps, mut count) = (0, 0);
     while let Some((stored, record)) = iterator.item() {
         let (key, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         if key == decided.as_slice() {
@@ -267,11 +286,16 @@ fn each(
         decided.extend_from_slice(key);
         steps = 0;
         if !keys::is_removal(record) {
+            if count == limit {
+                return Ok(Walked::Before(Bytes::copy_from_slice(&keys::unescaped(key))));
+            }
+            count += 1;
             call(key, revision, record)?;
         }
         iterator.next();
     }
-    Ok(iterator.status()?)
+    iterator.status()?;
+    Ok(Walked::All(count))
 }
 
 fn everything() -> KeyRange {
@@ -303,7 +327,7 @@ pub fn measure(database: &Database) -> Result<Size, StateError> {
 /// A hash over everything that is readable at a revision.
 pub fn digest(database: &Database, revision: i64) -> Result<u32, StateError> {
     let mut hasher = crc32fast::Hasher::new();
-    each(database, &everything(), revision, |key, found, record| {
+    each(database, &everything(), revision, usize::MAX, |key, found, record| {
         let key = Bytes::copy_from_slice(&keys::unescaped(key));
         let kv = keys::key_value(key, found, record, Bytes::copy_from_slice).ok_or(StateError::Damaged("version"))?;
         hasher.update(&prost::Message::encode_to_vec(&kv));

@@ -11,6 +11,7 @@
 //! - `fanout`: CLIENTS watchers on few connections, and 200 puts past them, one after the other. SECONDS says nothing here.
 //! - `burst`: the same with 1000 puts of 64 writers.
 //! - `fill`: KEYS keys, the same in every run, as fast as possible. SECONDS is how long that may take.
+//! - `page`: lists those keys in pages of 500, each of which has to say how many are left.
 //! - `wait`: until each client has read from its own endpoint, for at most SECONDS.
 //! - `echo`: puts to `store_load serve-echo ADDRESS`, which does nothing: the ceiling of what a client can measure.
 
@@ -66,6 +67,7 @@ async fn main() -> anyhow::Result<()> {
         Some("fanout") => fanout::run(&target, clients, 1).await,
         Some("burst") => fanout::run(&target, clients, fanout::WRITERS).await,
         Some("fill") => works::fill(&target, clients, cold, keys).await,
+        Some("page") => works::pages(&target, clients, plan).await,
         Some("wait") => works::wait(&target, clients, cold).await,
         Some("echo") => echo::run(&target, clients, plan).await,
         Some(other) => anyhow::bail!("no work {other}; {USAGE}"),

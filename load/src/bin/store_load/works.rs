@@ -17,6 +17,8 @@ use crate::target::{Link, Target};
 
 /// Puts in one transaction while keys are made; etcd takes up to 128.
 const BATCH: usize = 100;
+/// Keys of a page, as client-go asks for them.
+const PAGE: i64 = 500;
 
 fn operation(request: Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
@@ -158,6 +160,48 @@ pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize)
     let (report, clients) = measure::run(plan, (0..clients).map(filler).collect()).await?;
     report.print("fills");
     anyhow::ensure!(!clients.iter().any(Act::more), "there was no time for all {keys} keys");
+    Ok(())
+}
+
+/// The way in which Kubernetes lists: page after page, all at the revision of the first.
+struct Pager {
+    link: Link,
+    next: pb::RangeRequest,
+    /// Keys that the next page has to say are left; the first may say anything.
+    left: Option<i64>,
+}
+
+impl Act for Pager {
+    async fn act(&mut self) -> Result<(), Status> {
+        let page = self.link.range(self.next.clone()).await?;
+        if page.kvs.is_empty() || self.left.is_some_and(|left| left != page.count) {
+            return Err(Status::data_loss(format!("{} keys are left, not {:?}", page.count, self.left)));
+        }
+        self.left = page.more.then_some(page.count - PAGE);
+        let Some(last) = page.kvs.last().filter(|_| page.more) else {
+            self.next = first_page();
+            return Ok(());
+        };
+        self.next.key = [&last.key[..], &[0]].concat().into();
+        if self.next.revision == 0 {
+            self.next.revision = page.header.map_or(0, |header| header.revision);
+        }
+        Ok(())
+    }
+
+    fn link(&mut self) -> &mut Link {
+        &mut self.link
+    }
+}
+
+fn first_page() -> pb::RangeRequest {
+    pb::RangeRequest { key: "load/fill/".into(), range_end: "load/fill0".into(), limit: PAGE, ..Default::default() }
+}
+
+/// Lists what [`fill`] has put, again and again.
+pub async fn pages(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
+    let pager = |number| Pager { link: Link::new(target, number), next: first_page(), left: None };
+    measure::run(plan, (0..clients).map(pager).collect()).await?.0.all_answered()?.print("pages");
     Ok(())
 }
 

@@ -1,0 +1,219 @@
+//! How many keys an interval has at a revision, without looking at each: every page of a list says how many keys are left.
+//!
+//! All keys are divided into spans. A walk that had to count many divides them further and tells how many each span has; from then
+//! on every key that comes or goes is noted with its span. So nothing is read at a start, and only what somebody counts takes memory.
+//! Invariant: a number is exact or not there. What is not known is left to a walk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::range::{KeyRange, RangeEnd};
+use crate::limits::{KEYS_FOR_A_SPAN, SPAN_BOUND_BYTES_MAX, SPAN_STEPS_MAX, SPANS_ALWAYS};
+
+/// The spans, by their first key: each ends where the next begins, and the first begins before all keys.
+#[derive(Debug)]
+pub struct Counts {
+    spans: BTreeMap<Bytes, Span>,
+}
+
+/// What is known of an interval, and what is not.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Keys outside of `unknown`.
+    pub known: usize,
+    /// The parts whose keys have to be counted one by one.
+    pub unknown: Vec<KeyRange>,
+}
+
+#[derive(Debug, Default)]
+struct Span {
+    /// Whatever came or went after this revision is in `steps`.
+    since: i64,
+    /// Revisions, oldest first, and how many keys there were more after each.
+    steps: VecDeque<(i64, isize)>,
+    /// Keys after the last step.
+    now: Option<usize>,
+    /// Keys at one revision before `since`: a list is read at the revision of its first page, however long that takes.
+    earlier: Option<(i64, usize)>,
+}
+
+impl Span {
+    fn unknown(since: i64) -> Self {
+        Self { since, ..Self::default() }
+    }
+
+    /// No key came or went after this revision.
+    fn changed(&self) -> i64 {
+        self.steps.back().map_or(self.since, |(revision, _)| *revision)
+    }
+
+    fn growth_after(&self, revision: i64) -> Option<isize> {
+        let later = self.steps.iter().rev().take_while(|(step, _)| *step > revision);
+        (revision >= self.since).then(|| later.map(|(_, growth)| growth).sum())
+    }
+
+    fn at(&self, revision: i64) -> Option<usize> {
+        match self.growth_after(revision) {
+            Some(growth) => self.now?.checked_add_signed(-growth),
+            None => self.earlier.filter(|(earlier, _)| *earlier == revision).map(|(_, count)| count),
+        }
+    }
+
+    fn learn(&mut self, revision: i64, count: usize) {
+        match self.growth_after(revision) {
+            Some(growth) => self.now = count.checked_add_signed(growth),
+            None => self.earlier = Some((revision, count)),
+        }
+    }
+
+    fn note(&mut self, revision: i64, growth: isize) {
+        self.now = self.now.and_then(|now| now.checked_add_signed(growth));
+        if let Some((_, sum)) = self.steps.back_mut().filter(|(last, _)| *last == revision) {
+            *sum += growth;
+            return;
+        }
+        if self.steps.len() == SPAN_STEPS_MAX
+            && let Some((forgotten, _)) = self.steps.pop_front()
+        {
+            self.since = forgotten;
+        }
+        self.steps.push_back((revision, growth));
+    }
+}
+
+impl Counts {
+    /// Knows nothing of a state whose last revision this is.
+    #[must_use]
+    pub fn new(revision: i64) -> Self {
+        Self { spans: BTreeMap::from([(Bytes::new(), Span::unknown(revision))]) }
+    }
+
+    /// A key came (1) or went (-1). Revisions are noted in their order, each as a whole before anybody asks about it.
+    pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
+        if let Some(span) = self.holding(key) {
+            span.note(revision, growth);
+        }
+    }
+
+    /// Forgets everything where there are too many spans for so many keys: those of most have gone.
+    pub fn bound(&mut self, keys: usize) {
+        if self.spans.len() > SPANS_ALWAYS + keys / KEYS_FOR_A_SPAN {
+            *self = Self::new(self.spans.values().map(Span::changed).max().unwrap_or(0));
+        }
+    }
+
+    /// What is known of an interval of several keys, at a revision.
+    #[must_use]
+    pub fn tally(&self, range: &KeyRange, revision: i64) -> Tally {
+        let mut tally = Tally::default();
+        if range.is_before(&range.start) {
+            return tally;
+        }
+        let mut part = (&range.start, self.spans.get(&range.start));
+        let mut add =
+            |(start, span): (&Bytes, Option<&Span>), end: &dyn Fn() -> RangeEnd| match span.and_then(|span| span.at(revision)) {
+                Some(count) => tally.known += count,
+                None => tally.unknown.push(KeyRange { start: start.clone(), end: end() }),
+            };
+        for (bound, span) in self.behind(&range.start).take_while(|(bound, _)| range.contains(bound)) {
+            add(std::mem::replace(&mut part, (bound, Some(span))), &|| RangeEnd::Before(bound.clone()));
+        }
+        add((part.0, part.1.filter(|_| self.end(part.0) == range.end)), &|| range.end.clone());
+        tally
+    }
+
+    /// Takes over what a walk has found at a revision, of which nothing was compacted.
+    pub fn learn(&mut self, walk: &Walk, revision: i64) {
+        // Somebody else has walked there meanwhile, and would have divided it elsewhere.
+        if self.behind(&walk.range.start).next().is_some_and(|(bound, _)| walk.range.contains(bound)) {
+            return;
+        }
+        let parts = walk.parts();
+        if parts.len() > 1 {
+            for (part, _) in &parts {
+                self.divide(&part.start);
+            }
+            if let RangeEnd::Before(end) = &walk.range.end {
+                self.divide(end);
+            }
+        }
+        for (part, count) in parts {
+            if self.end(&part.start) == part.end
+                && let Some(span) = self.spans.get_mut(&part.start)
+            {
+                span.learn(revision, count);
+            }
+        }
+    }
+
+    fn divide(&mut self, at: &[u8]) {
+        if at.len() > SPAN_BOUND_BYTES_MAX || self.spans.contains_key(at) {
+            return;
+        }
+        let Some(whole) = self.holding(at) else { return };
+        // Steps do not say which key they were for.
+        let since = whole.changed();
+        *whole = Span::unknown(since);
+        // A copy: a bound may be a part of the request that it came with, which would stay as a whole.
+        self.spans.insert(Bytes::copy_from_slice(at), Span::unknown(since));
+    }
+
+    fn holding(&mut self, key: &[u8]) -> Option<&mut Span> {
+        self.spans.range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back().map(|(_, span)| span)
+    }
+
+    fn behind(&self, key: &[u8]) -> std::collections::btree_map::Range<'_, Bytes, Span> {
+        self.spans.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded))
+    }
+
+    /// Where the span of a key ends.
+    fn end(&self, key: &[u8]) -> RangeEnd {
+        self.behind(key).next().map_or(RangeEnd::Unbounded, |(bound, _)| RangeEnd::Before(bound.clone()))
+    }
+}
+
+/// Counts the keys of an interval one by one, and notes where it may be divided.
+#[derive(Debug)]
+pub struct Walk {
+    range: KeyRange,
+    span_keys: usize,
+    count: usize,
+    /// The key behind each `span_keys` of them.
+    bounds: Vec<Bytes>,
+}
+
+impl Walk {
+    /// Before the first key. Spans are to have so many keys, and fewer than twice as many; at least one.
+    #[must_use]
+    pub fn new(range: KeyRange, span_keys: usize) -> Self {
+        Self { range, span_keys, count: 0, bounds: vec![] }
+    }
+
+    /// The next key.
+    pub fn pass(&mut self, key: &[u8]) {
+        if self.count == (self.bounds.len() + 1) * self.span_keys {
+            self.bounds.push(Bytes::copy_from_slice(key));
+        }
+        self.count += 1;
+    }
+
+    /// Keys so far.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The interval in parts, with their keys. The last takes what is too little for a part of its own.
+    fn parts(&self) -> Vec<(KeyRange, usize)> {
+        let bounds = &self.bounds[..(self.count / self.span_keys).saturating_sub(1)];
+        let starts = std::iter::once(&self.range.start).chain(bounds).cloned();
+        let last = (self.range.end.clone(), self.count - bounds.len() * self.span_keys);
+        let ends = bounds.iter().map(|bound| (RangeEnd::Before(bound.clone()), self.span_keys)).chain([last]);
+        starts.zip(ends).map(|(start, (end, count))| (KeyRange { start, end }, count)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;
