@@ -70,6 +70,7 @@ chaos: build
 lint: setup-test
 	cargo fmt --all --check
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
+	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --quiet --test house
 

@@ -90,7 +90,8 @@ impl Counts {
         Self { spans: BTreeMap::from([(Bytes::new(), Span::unknown(revision))]) }
     }
 
-    /// A key came (1) or went (-1). Revisions are noted in their order, each as a whole before anybody asks about it.
+    /// A key came (1) or went (-1). Revisions are noted in their order, each as a whole and once it is stored: until then
+    /// whoever asks about it, or walks at it, has the keys of the last one.
     pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
         if let Some(span) = self.holding(key) {
             span.note(revision, growth);

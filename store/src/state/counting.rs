@@ -1,7 +1,7 @@
 //! Counts of long intervals on RocksDB: what [`Counts`](crate::mvcc::counts::Counts) does not know is walked, and told to it.
 
 use super::apply::Change;
-use super::database::{COMPACTED, Database, REVISION, StateError};
+use super::database::{COMPACTED, Database, StateError};
 use super::{keys, view};
 use crate::limits::SPAN_KEYS;
 use crate::mvcc::counts::{Tally, Walk};
@@ -17,8 +17,8 @@ pub fn count(database: &Database, range: &KeyRange, revision: i64) -> Result<usi
             Ok(())
         })?;
         count += walk.count();
-        // A compaction may have overtaken the walk, and a transaction reads at the revision that it is still making.
-        if (database.number(COMPACTED)?..=database.number(REVISION)?).contains(&revision) {
+        // A compaction may have overtaken the walk.
+        if revision >= database.number(COMPACTED)? {
             database.counts.lock().learn(&walk, revision);
         }
     }
