@@ -1,12 +1,14 @@
 //! What the controllers share while they lead: one reflector for each kind.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use futures::future::{BoxFuture, join_all};
 use kontiki_api::resources::{
     CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS,
     HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
     POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
-    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS, VOLUME_ATTRIBUTES_CLASSES,
+    ResourceKey, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
+    VOLUME_ATTRIBUTES_CLASSES,
 };
 use kontiki_client::{
     Client,
@@ -43,6 +45,9 @@ use crate::{
         attachment::{Attachment, Driver},
     },
 };
+
+/// How long all controllers wait for all kinds: one stored object that cannot be read fails every list of its kind.
+const TOGETHER: Duration = Duration::from_secs(30);
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident: $kind:ty = $key:expr, $options:expr, $index:expr;)*) => {
@@ -273,18 +278,43 @@ impl Context {
 }
 
 /// Runs controllers until `cancel`.
-pub async fn lead(options: Options, controllers: &[run::Start], cancel: CancellationToken) {
+pub async fn lead(options: Options, controllers: &[run::Controller], cancel: CancellationToken) {
     let context = Arc::new(Context::new(options, &cancel));
     // First, so that an owner who is woken by its pod waits for it no longer.
     unseen::listen(&context);
-    let controllers: Vec<_> = controllers.iter().map(|start| start(&context, cancel.clone())).collect();
-    let followed = context.followed();
-    followed.iter().for_each(|kind| kind.start(cancel.clone()));
-    let synced = futures::future::join_all(followed.iter().map(|kind| kind.synced()));
-    // What is decided on half a picture would be wrong.
+    let mut works = Vec::new();
+    for controller in controllers {
+        let work = (controller.start)(&context, cancel.clone());
+        works.push(once_listed(&context, controller.reads, work, &cancel));
+    }
+    let mut lists = Vec::new();
+    for kind in context.followed() {
+        kind.start(cancel.clone());
+        lists.push(listed_or_late(kind));
+    }
     tokio::select! {
-        _ = synced => {}
+        _ = join_all(lists) => {}
         () = cancel.cancelled() => return,
     }
-    futures::future::join_all(controllers).await;
+    join_all(works).await;
+}
+
+async fn listed_or_late(kind: &dyn Followed) {
+    if tokio::time::timeout(TOGETHER, kind.synced()).await.is_err() {
+        let resource = kind.key().plural;
+        tracing::warn!(resource, "a kind is not listed yet; controllers that do not read it begin without it");
+    }
+}
+
+/// Works once these kinds are listed: what is decided on half a picture would be wrong.
+async fn once_listed(context: &Context, reads: &[ResourceKey], work: BoxFuture<'static, ()>, cancel: &CancellationToken) {
+    for kind in context.followed() {
+        if reads.contains(&kind.key()) {
+            kind.synced().await;
+        }
+    }
+    // The wait also ends where nothing is followed any more.
+    if !cancel.is_cancelled() {
+        work.await;
+    }
 }

@@ -9,6 +9,7 @@ pub mod metrics;
 pub mod model;
 pub mod taints;
 
+mod all;
 mod context;
 mod departures;
 mod discovery;
@@ -60,51 +61,6 @@ use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};
 use tokio_util::sync::CancellationToken;
 
-/// Every controller.
-const CONTROLLERS: &[run::Start] = &[
-    replica_set::start,
-    replica_set::start_replication,
-    deployment::start,
-    daemon_set::start,
-    stateful_set::start,
-    job::start,
-    job::start_orphans,
-    cron_job::start,
-    ttl_after_finished::start,
-    disruption::start,
-    disruption_target::start,
-    autoscaler::start,
-    volume::attachment::start,
-    volume::binder::start,
-    volume::binder::start_volumes,
-    volume::local::start_claims,
-    volume::local::start_volumes,
-    volume::protection::start_claims,
-    volume::protection::start_volumes,
-    volume::protection::start_classes,
-    volume::protection::start_ephemeral,
-    endpoint_slice::start,
-    endpoint_slice_mirroring::start,
-    endpoints::start,
-    namespace::start,
-    service_account::start,
-    service_cidrs::start,
-    token_cleaner::start,
-    node_ipam::start,
-    node_lifecycle::start,
-    node_role::start,
-    node_ttl::start,
-    taint_eviction::start,
-    device_taint_eviction::start,
-    pod_gc::start,
-    garbage::start,
-    certificates::start,
-    cluster_role_aggregation::start,
-    resource_claim::start,
-    resource_claim::start_templates,
-    resource_quota::start,
-];
-
 /// What the controllers need.
 #[derive(Clone)]
 pub struct Options {
@@ -130,7 +86,7 @@ pub struct Options {
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-controller-manager", &options.identity);
-        let lead = |client, leading| context::lead(Options { client, ..options.clone() }, CONTROLLERS, leading);
+        let lead = |client, leading| context::lead(Options { client, ..options.clone() }, all::CONTROLLERS, leading);
         leader::run(options.client.clone(), lease, cancel, lead).await;
     })
 }

@@ -3,6 +3,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
+use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Error, queue::WorkQueue, reflector::ObjectKey};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
@@ -24,6 +25,22 @@ pub type Queue = Arc<WorkQueue<ObjectKey>>;
 
 /// Says what a controller wants to be told of, and what it then does until it is cancelled.
 pub type Start = fn(&Arc<Context>, CancellationToken) -> BoxFuture<'static, ()>;
+
+/// A controller, and what it cannot do without.
+#[derive(Clone, Copy)]
+pub struct Controller {
+    /// How it begins.
+    pub start: Start,
+    /// Kinds whose shared pictures it decides by.
+    pub reads: &'static [ResourceKey],
+}
+
+impl Controller {
+    /// One that does nothing until these kinds are listed.
+    pub const fn new(start: Start, reads: &'static [ResourceKey]) -> Self {
+        Self { start, reads }
+    }
+}
 
 /// What a reconciliation comes to: when the key wants work without news, if it does.
 pub type Reconciled = Result<Option<Duration>, Error>;

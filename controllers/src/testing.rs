@@ -47,7 +47,7 @@ pub async fn work_until_counted(
             None => page.lines().any(|known| known == line),
         };
     let is_counted = || lines.iter().all(|line| has(&page(), line));
-    assert!(lead(controllers, Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
+    assert!(lead(together(controllers), Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
     page()
 }
 
@@ -74,10 +74,22 @@ pub async fn asked_within(
     time: Duration,
     path: &str,
 ) -> usize {
+    let asked = paths_asked_within(together(controllers), objects, documents, time).await;
+    asked.get(path).copied().unwrap_or(0)
+}
+
+/// Lets controllers work for a time, each once it has what it reads; says how often each path was asked for.
+pub async fn paths_asked_within(
+    controllers: Vec<run::Controller>,
+    objects: impl IntoIterator<Item = Value>,
+    documents: impl IntoIterator<Item = (&'static str, Value)>,
+    time: Duration,
+) -> BTreeMap<String, usize> {
+    let _beside_others = METRICS.read().await;
     let (api, began) = (Api::with(objects, documents), tokio::time::Instant::now());
-    work(controllers, Arc::clone(&api), || began.elapsed() >= time).await;
-    let asked = api.0.lock().asked.get(path).copied();
-    asked.unwrap_or(0)
+    lead(controllers, Arc::clone(&api), || began.elapsed() >= time).await;
+    let mut known = api.0.lock();
+    std::mem::take(&mut known.asked)
 }
 
 /// Lets controllers work until they make a request, named by `METHOD PATH`; returns its body, or null if they never do.
@@ -103,12 +115,18 @@ pub async fn are_told(controllers: &'static [run::Start], objects: impl IntoIter
 /// Lets controllers work; says whether it came to what was waited for.
 async fn work(controllers: &'static [run::Start], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let _beside_others = METRICS.read().await;
-    lead(controllers, api, is_done).await
+    lead(together(controllers), api, is_done).await
 }
 
-async fn lead(controllers: &'static [run::Start], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+/// Controllers that begin when all kinds are listed.
+fn together(controllers: &[run::Start]) -> Vec<run::Controller> {
+    controllers.iter().map(|start| run::Controller::new(*start, &[])).collect()
+}
+
+async fn lead(controllers: Vec<run::Controller>, api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let cancel = CancellationToken::new();
-    let work = tokio::spawn(context::lead(options(api), controllers, cancel.clone()));
+    let leading = cancel.clone();
+    let work = tokio::spawn(async move { context::lead(options(api), &controllers, leading).await });
     let done = async {
         while !is_done() {
             tokio::time::sleep(Duration::from_millis(10)).await;
