@@ -111,10 +111,12 @@ impl ApiServer {
     }
 
     /// Reads the body, unless it is passed on. Before its user may make the request it would be memory for everybody to take; now
-    /// there are as many as there are seats.
+    /// there are as many as there are seats. That of a read means nothing, and who may only read, as strangers do, would hold a
+    /// seat with it.
     async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
             && let Some(coming) = call.coming.get_mut().take()
+            && !call.info.method.is_safe()
         {
             call.body = body::receive(coming).await?;
         }

@@ -49,6 +49,13 @@ async fn a_body_is_awaited_from_those_alone_who_may_send_it() {
 }
 
 #[tokio::test]
+async fn the_body_of_a_read_is_not_awaited() {
+    let begun = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 1000\r\n\r\n{";
+    let answer = heard(admin(), begun).await;
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+}
+
+#[tokio::test]
 async fn a_proxy_may_name_hundreds_of_groups() {
     let groups: String = (0..300).map(|group| format!("impersonate-group: g{group}\r\n")).collect();
     let asked = format!("GET /api/v1/pods HTTP/1.1\r\nhost: a\r\nconnection: close\r\nimpersonate-user: ann\r\n{groups}\r\n");
