@@ -1,7 +1,10 @@
 //! `kontiki down`.
 
 use anyhow::Result;
-use kontiki_deploy::local::{down, preflight};
+use kontiki_deploy::local::{
+    down::{self, Left},
+    preflight,
+};
 
 /// Flags.
 #[derive(clap::Args)]
@@ -17,7 +20,28 @@ pub struct Arguments {
 /// Stops and removes the cluster.
 pub fn run(arguments: &Arguments) -> Result<()> {
     preflight::check()?;
-    down::run(&arguments.name, arguments.keep_data)?;
-    println!("cluster {} is gone", arguments.name);
+    let left = down::run(&arguments.name, arguments.keep_data)?;
+    println!("{}", farewell(&arguments.name, &left));
     Ok(())
+}
+
+fn farewell(name: &str, left: &Left) -> String {
+    match left {
+        Left::Nothing => format!("cluster {name} is gone"),
+        Left::Data(folder) => format!("cluster {name} is stopped; its data stays in {}", folder.display()),
+        Left::Folder(folder, error) => format!("cluster {name} is removed, but {} stays: {error}", folder.display()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_called_gone_only_if_nothing_is_left() {
+        assert_eq!(farewell("c", &Left::Nothing), "cluster c is gone");
+        assert_eq!(farewell("c", &Left::Data("/c".into())), "cluster c is stopped; its data stays in /c");
+        let folder = Left::Folder("/c".into(), std::io::Error::other("not empty"));
+        assert_eq!(farewell("c", &folder), "cluster c is removed, but /c stays: not empty");
+    }
 }

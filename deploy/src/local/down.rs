@@ -1,6 +1,11 @@
 //! Removes a local cluster and everything that it left on the host, however it ended.
 
-use std::{fs, io::ErrorKind, time::Duration};
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::PathBuf,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
@@ -11,8 +16,19 @@ use crate::kubeconfig;
 /// How long the supervisor may take to end by itself.
 const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
 
+/// What is left of a cluster.
+#[derive(Debug)]
+pub enum Left {
+    /// Nothing.
+    Nothing,
+    /// Its data in this folder, as was asked for.
+    Data(PathBuf),
+    /// Its folder without its data, and why that could not be removed.
+    Folder(PathBuf, io::Error),
+}
+
 /// Stops a cluster and removes it; `keep_data` leaves its data for the next `up`.
-pub fn run(name: &str, keep_data: bool) -> Result<()> {
+pub fn run(name: &str, keep_data: bool) -> Result<Left> {
     let paths = Paths::new(name)?;
     let _lock = lock::take(&paths)?;
     end_supervisor(&paths, SUPERVISOR_DEADLINE)?;
@@ -22,7 +38,7 @@ pub fn run(name: &str, keep_data: bool) -> Result<()> {
     kubelet_folder::leave(&paths);
     let context = provision::read_shape(&paths).map_or_else(|_| format!("kontiki-{name}"), |shape| shape.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
-    if keep_data { Ok(()) } else { remove_data(&paths) }
+    if keep_data { Ok(Left::Data(paths.root().to_path_buf())) } else { remove_data(&paths) }
 }
 
 /// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.
@@ -38,7 +54,7 @@ fn end_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
 
 /// Removes what is the cluster's, and its folder unless more lies there: the user says where clusters lie, and may have a
 /// folder of the same name.
-fn remove_data(paths: &Paths) -> Result<()> {
+fn remove_data(paths: &Paths) -> Result<Left> {
     for part in paths.parts() {
         let removed = if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
         if let Err(error) = removed
@@ -47,12 +63,10 @@ fn remove_data(paths: &Paths) -> Result<()> {
             return Err(error).with_context(|| format!("remove {}", part.display()));
         }
     }
-    if let Err(error) = fs::remove_dir(paths.root())
-        && error.kind() != ErrorKind::NotFound
-    {
-        eprintln!("{} stays: {error}", paths.root().display());
-    }
-    Ok(())
+    Ok(match fs::remove_dir(paths.root()) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Left::Folder(paths.root().to_path_buf(), error),
+        _ => Left::Nothing,
+    })
 }
 
 #[cfg(test)]
@@ -82,11 +96,11 @@ mod tests {
         for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {
             fs::write(file, "x").unwrap();
         }
-        remove_data(&paths).unwrap();
+        assert!(matches!(remove_data(&paths).unwrap(), Left::Folder(..)));
         assert!(mine.exists());
         assert_eq!(fs::read_dir(paths.root()).unwrap().count(), 1);
         fs::remove_file(mine).unwrap();
-        remove_data(&paths).unwrap();
+        assert!(matches!(remove_data(&paths).unwrap(), Left::Nothing));
         assert!(!paths.root().exists());
     }
 
