@@ -32,6 +32,9 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the object was created.")];
 
+/// Objects of this group would lie among the servers' own keys in the store: node ports that are taken, namespaces that end.
+const OWN_GROUP: &str = "kontiki.io";
+
 /// CustomResourceDefinition.
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
@@ -107,6 +110,10 @@ fn validate(object: &Value, errors: &mut Errors) {
     let (group, scope, versions) = (spec.get("group"), spec.get("scope"), spec.get("versions"));
     if meta::name(object) != format!("{}.{}", text(object, "/spec/names/plural"), group.text()) {
         root.get("metadata.name").quote_text("must be spec.names.plural+\".\"+spec.group", errors);
+    }
+    // Said of the name, which is not judged again: one that is there already can still be changed.
+    if group.text() == OWN_GROUP {
+        root.get("metadata.name").quote_text(format!("the group {OWN_GROUP} is reserved"), errors);
     }
     let reasons = names::dns_subdomain(group.text());
     if group.is_empty() {
@@ -293,6 +300,17 @@ mod tests {
             |object| object["spec"]["scope"] = json!("x"),
             &["spec.scope: Unsupported value: \"x\": supported values: \"Cluster\", \"Namespaced\""],
         );
+    }
+
+    #[test]
+    fn no_definition_has_the_keys_of_the_servers_themselves() {
+        let rename = |object: &mut Value, group: &str| {
+            object["metadata"]["name"] = json!(format!("foos.{group}"));
+            object["spec"]["group"] = json!(group);
+        };
+        let refusal = "metadata.name: Invalid value: \"foos.kontiki.io\": the group kontiki.io is reserved";
+        check(|object| rename(object, "kontiki.io"), &[refusal]);
+        check(|object| rename(object, "load.kontiki.io"), &[]);
     }
 
     #[test]
