@@ -1,0 +1,70 @@
+//! From flags to what the store is started with.
+
+mod features;
+mod numbers;
+mod places;
+mod tls;
+
+use std::path::PathBuf;
+
+use kontiki_store::{Address, ClusterState, Options, Place};
+
+use self::features::features;
+use self::numbers::{auto_compaction, elections, numbers};
+use self::places::{initial_cluster, no_file_twice, place, told, urls};
+use self::tls::identities;
+pub(super) use self::tls::versions;
+use crate::flags::Settings;
+
+/// Options, or every mistake.
+pub fn options(settings: &Settings) -> Result<Options, Vec<String>> {
+    let mut mistakes = Vec::new();
+    let options = collect(settings, &mut mistakes);
+    if mistakes.is_empty() { Ok(options) } else { Err(mistakes) }
+}
+
+fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
+    let name = settings.text("name").to_owned();
+    let data_dir = match settings.text("data-dir") {
+        "" => PathBuf::from(format!("{name}.etcd")),
+        path => PathBuf::from(path),
+    };
+    let listen = |flag: &str, mistakes: &mut Vec<String>| -> Vec<Place> {
+        urls(settings, flag).iter().filter_map(|url| or_mistake(place(flag, url), mistakes)).collect()
+    };
+    let nowhere = Place { address: Address::Port(String::new()), tls: false };
+    let mut options = Options::new(&name, data_dir, nowhere.clone(), nowhere);
+    options.listen_client = listen("listen-client-urls", mistakes);
+    options.listen_client_http = listen("listen-client-http-urls", mistakes);
+    options.listen_metrics = listen("listen-metrics-urls", mistakes);
+    options.extensive_metrics = settings.text("metrics") == "extensive";
+    options.listen_peer = listen("listen-peer-urls", mistakes);
+    no_file_twice(settings, mistakes);
+    options.log_dir = Some(settings.text("wal-dir")).filter(|path| !path.is_empty()).map(PathBuf::from);
+    options.advertise_client_urls = told(settings, "advertise-client-urls", mistakes);
+    options.advertise_peer_urls = told(settings, "initial-advertise-peer-urls", mistakes);
+    options.initial_cluster = initial_cluster(settings, &name, mistakes);
+    options.initial_cluster_token = settings.text("initial-cluster-token").to_owned();
+    options.initial_cluster_state = match settings.text("initial-cluster-state") {
+        "new" => ClusterState::New,
+        "existing" => ClusterState::Existing,
+        other => {
+            mistakes.push(format!("invalid value {other:?} for --initial-cluster-state: new or existing"));
+            ClusterState::New
+        }
+    };
+    options.force_new_cluster = settings.is_on("force-new-cluster");
+    options.auto_compaction = or_mistake(auto_compaction(settings), mistakes).flatten();
+    numbers(settings, &mut options, mistakes);
+    elections(settings, &mut options, mistakes);
+    identities(settings, &mut options, mistakes);
+    features(settings, &mut options, mistakes);
+    options
+}
+
+fn or_mistake<T>(result: Result<T, String>, mistakes: &mut Vec<String>) -> Option<T> {
+    result.map_err(|mistake| mistakes.push(mistake)).ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,111 @@
+//! How much and how often: bounds, compaction, the times of elections.
+
+use std::time::Duration;
+
+use kontiki_store::{AutoCompaction, Options};
+
+use crate::flags::Settings;
+
+/// etcd's default quota.
+pub(super) const QUOTA_BYTES: u64 = 2 << 30;
+/// Nobody asks for a snapshot that often who does not want to see members that need one.
+const FEW_REQUESTS: u64 = 1000;
+
+pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String> {
+    let retention = settings.text("auto-compaction-retention");
+    let mode = match settings.text("auto-compaction-mode") {
+        "periodic" => match retention.parse::<u64>() {
+            // A number alone is hours.
+            Ok(hours) => AutoCompaction::Periodic(Duration::from_secs(hours * 3600)),
+            Err(_) => match kontiki_store::duration::parse(retention) {
+                Some(period) => AutoCompaction::Periodic(period),
+                None => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
+            },
+        },
+        "revision" => match retention.parse::<i64>() {
+            Ok(revisions @ 0..) => AutoCompaction::Revision(revisions),
+            _ => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
+        },
+        other => return Err(format!("unknown auto-compaction-mode {other:?}")),
+    };
+    let none = matches!(mode, AutoCompaction::Periodic(Duration::ZERO) | AutoCompaction::Revision(0));
+    Ok(Some(mode).filter(|_| !none))
+}
+
+pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+    let positive = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
+        let number = settings.number(flag);
+        u64::try_from(number).unwrap_or_else(|_| {
+            mistakes.push(format!("invalid value {number} for --{flag}: it must not be negative"));
+            0
+        })
+    };
+    // For some flags 0 is etcd's way to say: as usual.
+    let or_usual = |flag: &str, mistakes: &mut Vec<String>| -> u64 {
+        match positive(flag, mistakes) {
+            0 => settings.default_of(flag).parse().unwrap_or(0),
+            number => number,
+        }
+    };
+    let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+    // An entry holds the requests that came together: that matters to those who wait for a member to fall behind by a few of them.
+    let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
+    options.flush_entries = entries(or_usual("snapshot-count", mistakes));
+    options.keep_entries = entries(or_usual("snapshot-catchup-entries", mistakes));
+    options.txn_operations_max = size(positive("max-txn-ops", mistakes));
+    options.request_bytes_max = size(positive("max-request-bytes", mistakes));
+    options.concurrent_streams_max = u32::try_from(or_usual("max-concurrent-streams", mistakes)).unwrap_or(u32::MAX);
+    options.learners_max = size(positive("max-learners", mistakes));
+    options.bcrypt_cost =
+        u32::try_from(positive("bcrypt-cost", mistakes)).ok().filter(|cost| (4..=31).contains(cost)).unwrap_or(10);
+    options.auth_token = settings.text("auth-token").to_owned();
+    options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", mistakes));
+    options.quota_bytes = match settings.number("quota-backend-bytes") {
+        0 => QUOTA_BYTES,
+        // etcd's way to say: no bound.
+        bytes => u64::try_from(bytes).unwrap_or(0),
+    };
+    let (silence, patience) = (settings.duration("grpc-keepalive-interval"), settings.duration("grpc-keepalive-timeout"));
+    // Nobody is pinged who would have no time to answer.
+    options.client_keep_alive = (if patience.is_zero() { Duration::ZERO } else { silence }, patience);
+    options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
+    options.corrupt_check_interval = settings.duration("corrupt-check-time");
+    let rests = settings.is_given("compaction-sleep-interval");
+    if rests || settings.is_given("compaction-batch-limit") {
+        options.compaction_steps.0 = size(or_usual("compaction-batch-limit", mistakes));
+    }
+    // Cleaning up holds up no write here: it rests only where somebody says so.
+    if rests {
+        options.compaction_steps.1 = settings.duration("compaction-sleep-interval");
+    }
+    options.slow_request = settings.duration("warning-unary-request-duration");
+    options.gateway = settings.is_on("enable-grpc-gateway");
+    options.origins = Some(settings.list("cors"));
+    options.strict_reconfig_check = settings.is_on("strict-reconfig-check");
+    options.pre_vote = settings.is_on("pre-vote");
+}
+
+/// etcd's timeout T becomes T/3 to T/2, since a campaign begins only after the leader's lease is over too.
+pub(super) fn elections(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+    let milliseconds = |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
+    let (heartbeat, election) = (milliseconds("heartbeat-interval"), milliseconds("election-timeout"));
+    if heartbeat.is_zero() || election.is_zero() {
+        mistakes.push("--heartbeat-interval and --election-timeout must be >0".to_owned());
+    }
+    if election < heartbeat * 5 {
+        let (election, heartbeat) = (election.as_millis(), heartbeat.as_millis());
+        mistakes.push(format!(
+            "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+        ));
+    }
+    if election > Duration::from_secs(50) {
+        mistakes.push("--election-timeout is too long, and should be set less than 50000ms".to_owned());
+    }
+    if !settings.is_given("heartbeat-interval") && !settings.is_given("election-timeout") {
+        // The store's own defaults, which are quicker than etcd's.
+        return;
+    }
+    options.election = (election / 3, election / 2);
+    // Several heartbeats have to fit.
+    options.heartbeat = heartbeat.min(election / 9);
+}

@@ -1,0 +1,58 @@
+//! Where a member listens, and where others find it.
+
+use std::collections::BTreeSet;
+
+use kontiki_store::{Address, Place};
+
+use super::or_mistake;
+use crate::flags::Settings;
+
+/// Flags that say where connections come in.
+const LISTENING: [&str; 4] = ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls", "listen-peer-urls"];
+
+/// Each once, as with etcd.
+pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
+    let mut urls = settings.list(flag);
+    let mut seen = BTreeSet::new();
+    urls.retain(|url| seen.insert(url.clone()));
+    urls
+}
+
+pub(super) fn place(flag: &str, url: &str) -> Result<Place, String> {
+    url.parse().map_err(|mistake| format!("--{flag} {url:?}: {mistake}"))
+}
+
+/// What others are told, as it was written.
+pub(super) fn told(settings: &Settings, flag: &str, mistakes: &mut Vec<String>) -> Vec<String> {
+    let urls = settings.list(flag);
+    mistakes.extend(urls.iter().filter_map(|url| place(flag, url).err()));
+    urls
+}
+
+/// A socket's file serves one thing; two ports that are the same are found when they are bound.
+pub(super) fn no_file_twice(settings: &Settings, mistakes: &mut Vec<String>) {
+    let mut seen: Vec<(Address, &str)> = Vec::new();
+    for flag in LISTENING {
+        for url in urls(settings, flag) {
+            let Ok(Place { address: address @ Address::File(_), .. }) = url.parse() else { continue };
+            match seen.iter().find(|(other, _)| *other == address) {
+                Some((_, other)) => mistakes.push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
+                None => seen.push((address, flag)),
+            }
+        }
+    }
+}
+
+pub(super) fn initial_cluster(settings: &Settings, name: &str, mistakes: &mut Vec<String>) -> Vec<(String, String)> {
+    let given = settings.list("initial-cluster");
+    if given.is_empty() {
+        return settings.list("initial-advertise-peer-urls").into_iter().map(|url| (name.to_owned(), url)).collect();
+    }
+    let member = |member: &String| {
+        let Some((name, url)) = member.split_once('=') else {
+            return Err(format!("--initial-cluster {member:?}: a member is NAME=URL"));
+        };
+        place("initial-cluster", url).map(|_| (name.to_owned(), url.to_owned()))
+    };
+    given.iter().filter_map(|given| or_mistake(member(given), mistakes)).collect()
+}

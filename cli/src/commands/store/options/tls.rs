@@ -1,0 +1,98 @@
+//! Who a member is to clients and to peers, and whom it trusts.
+
+use std::path::{Path, PathBuf};
+
+use kontiki_store::tls::self_signed;
+use kontiki_store::{Options, Place, TlsFiles};
+
+use super::or_mistake;
+use crate::flags::Settings;
+
+/// One TLS identity's flags: a prefix before each name.
+const CLIENT: &str = "";
+const PEER: &str = "peer-";
+
+pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+    let hosts = |places: &[Place]| -> Vec<String> {
+        // What is no ASCII cannot stand in a certificate.
+        let names = places.iter().map(Place::host).filter(|host| !host.is_empty() && host.is_ascii());
+        names.map(str::to_owned).collect()
+    };
+    let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
+    let folder = |name: &str| options.data_dir.join("fixtures").join(name);
+    let clients_secure = options.listen_client.iter().chain(&options.listen_client_http).any(|listen| listen.tls);
+    let metrics_secure = options.listen_metrics.iter().any(|listen| listen.tls);
+    let peers_secure = options.listen_peer.iter().any(|listen| listen.tls);
+    let client = identity(settings, CLIENT, &folder("client"), &hosts(&options.listen_client), years);
+    let peer = identity(settings, PEER, &folder("peer"), &hosts(&options.listen_peer), years);
+    let (client, peer) = (or_mistake(client, mistakes).flatten(), or_mistake(peer, mistakes).flatten());
+    if clients_secure && client.is_none() {
+        mistakes.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
+    } else if metrics_secure && client.is_none() {
+        mistakes.push("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".to_owned());
+    }
+    if peers_secure && peer.is_none() {
+        mistakes
+            .push("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url with HTTPS scheme".to_owned());
+    }
+    options.client_tls = client;
+    options.certificates_name_users = settings.is_on("client-cert-auth");
+    options.peer_tls = peer;
+}
+
+fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], years: u32) -> Result<Option<TlsFiles>, String> {
+    let path = |flag: &str| Some(settings.text(&format!("{prefix}{flag}"))).filter(|text| !text.is_empty()).map(PathBuf::from);
+    let mut files = match (path("cert-file"), path("key-file")) {
+        (Some(cert), Some(key)) => TlsFiles { cert, key, ..TlsFiles::default() },
+        (None, None) if settings.is_on(&format!("{prefix}auto-tls")) => {
+            self_signed::keep(folder, hosts, years).map_err(|error| format!("--{prefix}auto-tls: {error}"))?
+        }
+        (None, None) => return Ok(None),
+        _ => return Err(format!("--{prefix}cert-file and --{prefix}key-file must both be present")),
+    };
+    files.ca = path("trusted-ca-file");
+    let demands = settings.is_on(&format!("{prefix}client-cert-auth"));
+    if demands && files.ca.is_none() {
+        return Err(format!(
+            "--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: the authorities that are trusted must be named"
+        ));
+    }
+    if prefix == PEER {
+        if files.ca.is_none() && !files.trusts_anyone {
+            // As with etcd; somebody may have made the network such that only peers reach the port.
+            tracing::warn!("without --peer-trusted-ca-file whoever reaches the port for peers is taken for one");
+        }
+        if path("client-cert-file").is_some() != path("client-key-file").is_some() {
+            return Err("--peer-client-cert-file and --peer-client-key-file must both be present or both absent".to_owned());
+        }
+        files.client = path("client-cert-file").zip(path("client-key-file"));
+        files.common_names = settings.list("peer-cert-allowed-cn");
+        files.host_names = settings.list("peer-cert-allowed-hostname");
+        files.revoked = path("crl-file");
+        files.from_their_address = !settings.is_on("peer-skip-client-san-verification");
+    } else {
+        files.host_names = settings.list("client-cert-allowed-hostname");
+        files.revoked = path("client-crl-file");
+    }
+    versions(settings, &settings.list("cipher-suites"), &mut files)?;
+    Ok(Some(files))
+}
+
+/// Which TLS is spoken.
+pub fn versions(settings: &Settings, cipher_suites: &[String], files: &mut TlsFiles) -> Result<(), String> {
+    files.cipher_suites = cipher_suites.to_vec();
+    files.only_tls13 = settings.text("tls-min-version") == "TLS1.3";
+    files.only_tls12 = settings.text("tls-max-version") == "TLS1.2";
+    for (flag, value) in ["tls-min-version", "tls-max-version"].map(|flag| (flag, settings.text(flag))) {
+        if !matches!(value, "" | "TLS1.2" | "TLS1.3") {
+            return Err(format!("--{flag} {value:?}: TLS1.2 or TLS1.3"));
+        }
+    }
+    if files.only_tls12 && files.only_tls13 {
+        return Err("min version (TLS1.3) is greater than max version (TLS1.2)".to_owned());
+    }
+    if files.only_tls13 && !files.cipher_suites.is_empty() {
+        return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
+    }
+    Ok(())
+}
