@@ -8,6 +8,8 @@ use crate::endpoints::Family;
 const MASQUERADE: &str = "0x4000";
 /// Gives a connection the node's address, and a port by chance: of two that begin at once and want the same port, one is lost.
 const HIDE: &str = "masquerade fully-random";
+/// A chain of the base that always has a rule.
+pub const NEVER_EMPTY: &str = "output";
 /// Protocols of Services, as the kernel's language names them.
 pub const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 /// Maps of endpoints, one for each of [`PROTOCOLS`]: a rule that looks an endpoint up must say whose port it finds.

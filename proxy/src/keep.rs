@@ -160,7 +160,7 @@ impl Keeper {
             }
             again = false;
             let held = tables.iter().filter(|table| table.applied).map(|table| base::table(table.family)).collect();
-            let news = nft::wait(&self.news.notify, held, &mut looks);
+            let news = nft::wait(&self.news.notify, held, base::NEVER_EMPTY, &mut looks);
             // Who had a port that could not be opened may be gone meanwhile: that is no news.
             let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
             for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {

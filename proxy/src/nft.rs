@@ -15,6 +15,8 @@ use crate::Error;
 const DEADLINE: Duration = Duration::from_secs(20);
 /// How often the kernel is asked whether it has our tables.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(30);
+/// What `nft` says of a table or chain that the kernel does not have.
+const NOT_THERE: &str = "Error: No such file or directory";
 
 /// Applies a script; all of it or nothing.
 pub async fn apply(script: &str) -> Result<(), Error> {
@@ -29,28 +31,42 @@ pub fn looks(period: Duration) -> Interval {
 }
 
 /// Waits for news, and sees at each of the `looks` which of these tables the kernel has lost meanwhile: whoever flushes its whole
-/// ruleset, as the distributions' own firewall does when it starts, takes ours too.
-pub async fn wait(news: &Notify, tables: Vec<String>, looks: &mut Interval) -> Vec<String> {
+/// ruleset, as the distributions' own firewall does when it starts, takes ours too. Each has a `chain` that is never without
+/// rules, unless somebody has emptied the table.
+pub async fn wait(news: &Notify, tables: Vec<String>, chain: &str, looks: &mut Interval) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
             biased;
             _ = looks.tick() => {}
             () = news.notified() => return Vec::new(),
         }
-        match run(&["list", "tables"], "").await {
-            Ok(list) => {
-                let is_there = |table: &String| list.lines().any(|line| line.strip_prefix("table ") == Some(table));
-                let lost: Vec<String> = tables.iter().filter(|table| !is_there(table)).cloned().collect();
-                if !lost.is_empty() {
-                    tracing::warn!(?lost, "somebody has taken tables from the kernel; they are made anew");
-                    return lost;
-                }
+        let mut lost = Vec::new();
+        for table in &tables {
+            match has_rules(table, chain).await {
+                Ok(true) => {}
+                Ok(false) => lost.push(table.clone()),
+                Err(error) => tracing::debug!(%error, "cannot see whether the kernel has our tables"),
             }
-            Err(error) => tracing::debug!(%error, "cannot see whether the kernel has our tables"),
+        }
+        if !lost.is_empty() {
+            tracing::warn!(?lost, "somebody has taken rules from the kernel; their tables are made anew");
+            return lost;
         }
     }
     news.notified().await;
     Vec::new()
+}
+
+/// Whether a table is there, and that chain in it, and a rule in the chain.
+async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
+    match run(&["list", "chain", table, chain], "").await {
+        Ok(listing) => {
+            let mut first_words = listing.lines().filter_map(|line| line.split_whitespace().next());
+            Ok(first_words.any(|word| !matches!(word, "table" | "chain" | "type" | "}")))
+        }
+        Err(Error::Rules(said)) if said.contains(NOT_THERE) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// What `nft` says, given that input.
@@ -82,14 +98,14 @@ pub mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// Waits until the table has rules that look into its maps.
     async fn appears(table: &str) {
-        let wanted = format!("table {table}");
         let looked = async {
-            while !run(&["list", "tables"], "").await.unwrap().lines().any(|line| line == wanted) {
+            while !run(&["list", "table", table], "").await.is_ok_and(|listing| listing.contains("vmap @")) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), looked).await.unwrap_or_else(|_| panic!("no {wanted}"));
+        tokio::time::timeout(Duration::from_secs(20), looked).await.unwrap_or_else(|_| panic!("no rules in {table}"));
     }
 
     /// Runs a future in a network namespace of its own. Only root may make one.
@@ -102,11 +118,13 @@ pub mod tests {
         tried.join().unwrap();
     }
 
-    /// Takes all tables from the kernel once `keep` has made that one: it must come back.
+    /// Takes all tables from the kernel once `keep` has made that one, and then only its rules: each time they must come back.
     pub async fn flush_once(table: &str, keep: impl Future<Output = ()>) {
         let flushed = async {
             appears(table).await;
             run(&["flush", "ruleset"], "").await.unwrap();
+            appears(table).await;
+            run(&["flush", "table", table], "").await.unwrap();
             appears(table).await;
         };
         tokio::select! {

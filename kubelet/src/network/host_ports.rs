@@ -102,14 +102,14 @@ pub fn apply(ruleset: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether the kernel has the tables. Blocks.
+/// Whether the kernel has the tables, and nobody has emptied them: that of IPv4 is there with any port. Blocks.
 pub fn is_there() -> Result<bool> {
-    let output = Command::new("nft").args(["list", "tables"]).output().context("start nft")?;
-    if !output.status.success() {
-        bail!("nft: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output = Command::new("nft").args(["list", "chain", "ip", TABLE, "incoming"]).output().context("start nft")?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() && !said.contains("No such file or directory") {
+        bail!("nft: {}", said.trim());
     }
-    let wanted = format!("table ip {TABLE}");
-    Ok(String::from_utf8_lossy(&output.stdout).lines().any(|line| line == wanted))
+    Ok(String::from_utf8_lossy(&output.stdout).contains("jump ports"))
 }
 
 /// Lets answers to 127.0.0.1 come in on a pod's interface. The table must be there, or the pod reaches what listens there.
@@ -186,6 +186,20 @@ mod tests {
         let said = String::from_utf8_lossy(&output.stderr);
         let cannot = said.contains("unshare") || said.contains("Operation not permitted") || said.contains("No such file");
         assert!(output.status.success() || cannot, "{said}\n{text}");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn rules_that_somebody_flushes_are_missed() {
+        at_a_node(|_| {
+            for flush in ["flush ruleset\n", "flush table ip kontiki-host-ports\n"] {
+                apply(&ruleset(&[port("tcp", None, 8080)], false, DNS))?;
+                assert!(is_there()?);
+                apply(flush)?;
+                assert!(!is_there()?, "{flush}");
+            }
+            Ok(())
+        });
     }
 
     /// A pod speaks to the node's loopback, and then the node does; then the node calls the pod's port there.

@@ -173,7 +173,7 @@ impl Policies {
             }
             self.covered.send_replace(picture.covered());
             let held = tables.iter().filter(|table| table.held == Some(true)).map(|table| name(table.family)).collect();
-            let lost = nft::wait(&self.news.bell, held, &mut looks).await;
+            let lost = nft::wait(&self.news.bell, held, rules::NEVER_EMPTY, &mut looks).await;
             for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
                 table.held = None;
             }

@@ -27,6 +27,9 @@ use crate::{
     ruleset::{Fragment, digest},
 };
 
+/// A chain of the base that always has a rule.
+pub const NEVER_EMPTY: &str = "egress";
+
 /// Maps and hooks of a family's table. Answers pass, as does what a pod sends to itself by way of a Service. What the node
 /// itself sends passes through neither hook: probes always arrive. Nor does what neighbours ask each other. Of what pods send to
 /// the node only questions to the DNS server at `dns` are looked at: elsewhere that is a pod, and who may speak to nobody asks nobody.
