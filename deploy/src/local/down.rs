@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 
-use super::{cgroup, kubelet_folder, link, lock, mounts, paths::Paths, provision, supervisor, trouble};
+use super::{cgroup, kubelet_folder, link, lock, mounts, namesake, paths::Paths, provision, supervisor, trouble};
 use crate::kubeconfig;
 
 /// How long the supervisor may take to end by itself.
@@ -29,16 +29,20 @@ pub enum Left {
 
 /// Stops a cluster and removes it; `keep_data` leaves its data for the next `up`.
 pub fn run(name: &str, keep_data: bool) -> Result<Left> {
-    let paths = Paths::new(name)?;
-    let _lock = lock::take(&paths)?;
-    end_supervisor(&paths, SUPERVISOR_DEADLINE)?;
+    remove(&Paths::new(name)?, keep_data)
+}
+
+fn remove(paths: &Paths, keep_data: bool) -> Result<Left> {
+    let _lock = lock::take(paths)?;
+    namesake::check(paths)?;
+    end_supervisor(paths, SUPERVISOR_DEADLINE)?;
     cgroup::destroy(&paths.cgroup())?;
     link::remove(&paths.link())?;
-    mounts::remove_places(&paths);
-    kubelet_folder::leave(&paths);
-    let context = provision::read_shape(&paths).map_or_else(|_| format!("kontiki-{name}"), |shape| shape.context());
+    mounts::remove_places(paths);
+    kubelet_folder::leave(paths);
+    let context = provision::read_shape(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |shape| shape.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
-    if keep_data { Ok(Left::Data(paths.root().to_path_buf())) } else { remove_data(&paths) }
+    if keep_data { Ok(Left::Data(paths.root().to_path_buf())) } else { remove_data(paths) }
 }
 
 /// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.
@@ -102,6 +106,14 @@ mod tests {
         fs::remove_file(mine).unwrap();
         assert!(matches!(remove_data(&paths).unwrap(), Left::Nothing));
         assert!(!paths.root().exists());
+    }
+
+    #[test]
+    fn a_cluster_of_the_same_name_in_another_folder_is_not_ended() {
+        namesake::tests::with_namesakes(|_, other| {
+            let refused = remove(other, false).unwrap_err().to_string();
+            assert!(refused.contains("runs from another folder"), "{refused}");
+        });
     }
 
     #[test]

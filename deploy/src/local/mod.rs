@@ -23,6 +23,7 @@ pub mod launch;
 pub mod link;
 pub mod lock;
 pub mod mounts;
+mod namesake;
 pub mod node_init;
 pub mod paths;
 pub mod preflight;

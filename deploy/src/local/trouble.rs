@@ -18,7 +18,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{cgroup, grace, link::INTERFACE, paths::Paths, provision};
+use super::{cgroup, grace, link::INTERFACE, namesake, paths::Paths, provision};
 use crate::shape::Node;
 
 /// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
@@ -56,6 +56,7 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
         let names: Vec<_> = shape.nodes().into_iter().map(|node| node.name).collect();
         bail!("cluster {cluster} has no node {node}; it has {}", names.join(", "));
     };
+    namesake::check(&paths)?;
     match action {
         Action::Stop => stop(&paths, &node),
         Action::Start => start(&paths, &node),

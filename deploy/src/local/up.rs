@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{
     forwarder::{probe::Probe, services},
-    link, lock, mounts,
+    link, lock, mounts, namesake,
     paths::Paths,
     provision, supervisor, trouble, upgrade,
 };
@@ -73,6 +73,7 @@ pub fn run(shape: &Shape, registries: Option<&Path>) -> Result<()> {
 /// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
 fn start(paths: &Paths, shape: &Shape, registries: Option<&Path>) -> Result<(Pair, String)> {
     let lock = lock::take(paths)?;
+    namesake::check(paths)?;
     let is_new = !paths.shape().exists();
     let keys = provision::provision(paths, shape, registries, &lock)?;
     for node in shape.nodes() {
@@ -194,4 +195,24 @@ fn offer_storage(paths: &Paths, shape: &Shape) -> Result<()> {
         Ok(())
     });
     offered.context("make the class of storage")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::shape::IpFamily;
+
+    #[test]
+    fn nothing_is_made_under_a_name_that_another_folder_runs() {
+        namesake::tests::with_namesakes(|_, other| {
+            let name = other.name().to_owned();
+            let shape = Shape { name, servers: 1, agents: 0, port: 1, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() };
+            let refused = start(other, &shape, None).map(drop).unwrap_err().to_string();
+            assert!(refused.contains("runs from another folder"), "{refused}");
+            assert!(!other.root().exists());
+        });
+    }
 }

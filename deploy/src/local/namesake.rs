@@ -1,0 +1,118 @@
+//! Clusters of one name in several folders: only one of them runs at a time.
+//!
+//! A cluster's cgroup, link and context of kubectl are called by its name alone, wherever its folder is. Whose they are is
+//! written nowhere, and so is never out of date: the processes of a cluster have its folder in their environment.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsStr,
+    fs,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Result, bail};
+
+use super::{
+    paths::{Paths, STATE},
+    provision, supervisor, trouble,
+};
+
+/// Fails where what runs under this cluster's name is another folder's. Of two that do run, neither is in the way: nobody could
+/// end them.
+pub fn check(paths: &Paths) -> Result<()> {
+    let name = paths.name();
+    for folder in folders(name) {
+        let other = Paths::below(&folder, name)?;
+        if other.root() != paths.root() && runs(&other) && !runs(paths) {
+            let folder = folder.display();
+            bail!("a cluster {name} runs from another folder: set {STATE}={folder} if it is meant, or choose another --name");
+        }
+    }
+    Ok(())
+}
+
+/// Where processes that work for a cluster of that name say that clusters lie.
+fn folders(name: &str) -> BTreeSet<PathBuf> {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter_map(|process| folder_of(&process.path(), name)).collect()
+}
+
+/// The supervisor and the first processes of each node are started as `kontiki COMMAND --cluster NAME`.
+fn folder_of(process: &Path, name: &str) -> Option<PathBuf> {
+    let line = fs::read_to_string(process.join("cmdline")).ok()?;
+    if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
+        return None;
+    }
+    let environment = fs::read(process.join("environ")).ok()?;
+    let start = format!("{STATE}=");
+    let folder = environment.split(|byte| *byte == 0).find_map(|variable| variable.strip_prefix(start.as_bytes()))?;
+    Some(PathBuf::from(OsStr::from_bytes(folder)))
+}
+
+/// By the cluster's own files: what is left of one whose folder is gone is anybody's to remove.
+fn runs(paths: &Paths) -> bool {
+    let nodes = provision::read_shape(paths).map(|shape| shape.nodes()).unwrap_or_default();
+    matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| trouble::running(paths, node).is_some())
+}
+
+#[cfg(test)]
+pub mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::{
+        fs::File,
+        io::Read,
+        os::unix::fs::symlink,
+        process::{Command, Stdio},
+    };
+
+    use nix::fcntl::{Flock, FlockArg};
+
+    use super::*;
+
+    /// Shows a cluster whose supervisor runs, and one of the same name in an empty folder.
+    pub fn with_namesakes(look: impl FnOnce(&Paths, &Paths)) {
+        let name = format!("c{}", rand::random::<u32>());
+        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let running = Paths::below(first.path(), &name).unwrap();
+        fs::create_dir(running.root()).unwrap();
+        fs::write(first.path().join("supervise"), "echo; read line").unwrap();
+        let mut command = Command::new("sh");
+        command.args(["supervise", "--cluster", running.name()]).env(STATE, first.path()).current_dir(first.path());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let _held = hold(&running, child.id());
+        look(&running, &Paths::below(second.path(), &name).unwrap());
+        // Its input is closed by this.
+        child.wait().unwrap();
+    }
+
+    fn hold(paths: &Paths, pid: u32) -> Flock<File> {
+        fs::write(paths.supervisor_lock(), pid.to_string()).unwrap();
+        Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockExclusive).unwrap()
+    }
+
+    #[test]
+    fn a_name_is_taken_while_another_folder_runs_it() {
+        with_namesakes(|running, other| {
+            let folder = running.root().parent().unwrap();
+            let refused = check(other).unwrap_err().to_string();
+            assert!(refused.contains(&format!("{STATE}={}", folder.display())), "{refused}");
+            check(running).unwrap();
+            let way = other.root().with_file_name("way");
+            symlink(folder, &way).unwrap();
+            check(&Paths::below(&way, running.name()).unwrap()).unwrap();
+            fs::remove_dir_all(running.root()).unwrap();
+            check(other).unwrap();
+        });
+    }
+
+    #[test]
+    fn two_that_run_can_be_ended() {
+        with_namesakes(|_, other| {
+            fs::create_dir(other.root()).unwrap();
+            let _held = hold(other, std::process::id());
+            check(other).unwrap();
+        });
+    }
+}
