@@ -326,7 +326,7 @@ impl Session {
         // Where the watches before this one were, and what they were told.
         let mut told: Option<(Position, Told)> = None;
         let (mut ended, mut idle) = (Vec::new(), Vec::new());
-        for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.position.next <= current) {
+        for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
             let told = match &mut told {
                 Some((before, told)) if *before == watch.position => told,
                 told => {

@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::kv::{Kv, Leadership};
 use crate::mvcc::check;
 use crate::mvcc::range::KeyRange;
+use crate::watch::resume::Way;
 use crate::watch::{Batch, History, Lost, Watch, start};
 
 /// The identity of the one member.
@@ -111,11 +112,9 @@ impl History for Shared {
 
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
         let state = self.state.lock();
-        if !follows && from < state.model.compacted() {
-            return Err(Lost::Compacted(state.model.compacted()));
-        }
+        let way = Way::of(from, follows, || state.model.compacted())?;
         let batch = Batch { events: state.model.events(range, from, to), next: to + 1 };
-        Ok(if follows { batch } else { batch.without_compacted(state.model.compacted()) })
+        Ok(way.through_memory(batch, || state.model.compacted()))
     }
 
     fn header(&self, revision: i64) -> pb::ResponseHeader {

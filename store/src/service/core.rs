@@ -207,10 +207,11 @@ impl Core {
             return Ok(Default::default());
         };
         let left = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
-        self.lessor.begin(leader);
         // Asked again until it is gone, or somebody else leads.
-        let remaining =
-            self.lessor.time((request.id, lease.granted), lease.ttl, left, request.renew).ok_or(Error::LeaseNotFound)?;
+        let remaining = self
+            .lessor
+            .time(leader, ((request.id, lease.granted), lease.ttl, left), request.renew)
+            .ok_or(Error::LeaseNotFound)?;
         // Another leader, if there is one, knows nothing of this renewal, and ends the lease by its own time. And its end may have been
         // decided already.
         let index = self.confirm_as_leader().await?;

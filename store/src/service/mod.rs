@@ -13,6 +13,7 @@ mod compactor;
 mod consensus;
 pub mod core;
 pub(crate) mod corruption;
+pub mod deadlines;
 pub mod handle;
 pub mod heard;
 pub mod identity;

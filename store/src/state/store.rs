@@ -29,6 +29,7 @@ use crate::metrics::changes::Changes;
 use crate::mvcc::range::KeyRange;
 use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::watch::parking::Parking;
+use crate::watch::resume::{self, Way};
 use crate::watch::{Batch, History, Lost};
 
 /// Who answers: goes into every response's header.
@@ -270,12 +271,6 @@ impl State {
         *self.revision.borrow()
     }
 
-    /// Whether history goes back that far.
-    fn is_there(&self, revision: i64) -> Result<(), Lost> {
-        let compacted = self.compacted();
-        if revision < compacted { Err(Lost::Compacted(compacted)) } else { Ok(()) }
-    }
-
     /// The compacted revision.
     #[must_use]
     pub fn compacted(&self) -> i64 {
@@ -368,24 +363,17 @@ impl History for State {
     }
 
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
-        // As with etcd, a compaction takes nothing from a watch that keeps up.
-        if !follows {
-            self.is_there(from)?;
-        }
+        let way = Way::of(from, follows, || self.compacted())?;
         let recent = self.recent.read().events(range, from, to);
         if let Some(batch) = recent {
-            return Ok(if follows { batch } else { batch.without_compacted(self.compacted()) });
+            return Ok(way.through_memory(batch, || self.compacted()));
         }
         let database = self.database();
         let range = range.clone();
         let read = crate::blocking::run(move || history::read(&database, &range, from, to)).await;
-        self.is_there(from)?;
-        match read {
-            Ok(Ok(batch)) => Ok(batch.without_compacted(self.compacted())),
-            Ok(Err(error)) => Err(Lost::Unreadable(self.unreadable(&error))),
-            // The runtime ends.
-            Err(_) => Err(Lost::Unreadable(Error::Stopped)),
-        }
+        // Without an error of the database, the runtime ends.
+        let read = read.map_err(|_| None).and_then(|read| read.map_err(Some));
+        resume::through_disk(from, read, self.compacted(), |error| error.map_or(Error::Stopped, |error| self.unreadable(&error)))
     }
 
     fn parking(&self) -> Option<Arc<Parking>> {

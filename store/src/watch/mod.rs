@@ -2,23 +2,27 @@
 //!
 //! In comes a [`History`] (recent events in memory, older ones from disk) and a request; out comes a
 //! bounded stream of responses. A watch pulls; nothing is pushed to it. So a slow consumer merely
-//! reads later, from disk if it must, and holds up nobody.
+//! reads later, from disk if it must, and holds up nobody. Where it goes on is decided by [`Position`] and
+//! [`resume`], which are pure; this file reads and waits.
 //! Invariant: events arrive in revision order, none lost or repeated, a revision never split.
 
 pub mod parking;
+mod position;
 mod ranges;
+pub mod resume;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
 use kontiki_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-use kontiki_proto::mvccpb::{Event, event::EventType};
+use kontiki_proto::mvccpb::Event;
 use tokio::sync::{mpsc, watch};
 
 use self::parking::{Parked, Parking};
+pub use self::position::{Position, watched};
 use crate::error::Error;
-use crate::fault::{self, Mistake};
 use crate::limits::WATCH_QUEUE_MAX;
 use crate::mvcc::range::KeyRange;
 
@@ -29,16 +33,6 @@ pub struct Batch {
     pub events: Vec<Event>,
     /// The first revision that the batch does not cover.
     pub next: i64,
-}
-
-impl Batch {
-    /// The same for whoever begins there: what was before the compacted revision is gone, even while somebody still has it.
-    #[must_use]
-    pub fn without_compacted(mut self, compacted: i64) -> Self {
-        let is_oldest = |event: &&mut Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
-        self.events.iter_mut().take_while(is_oldest).for_each(|event| event.prev_kv = None);
-        self
-    }
 }
 
 /// Why a watch cannot go on.
@@ -97,84 +91,20 @@ pub fn start(mut watch: Watch) -> mpsc::Receiver<WatchResponse> {
     receiver
 }
 
-/// The keys that a watch wants. Unlike elsewhere, an empty key is the first of all keys.
-#[must_use]
-pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
-    let first = bytes::Bytes::from_static(b"\0");
-    (if request.key.is_empty() { first } else { request.key.clone() }, request.range_end.clone())
-}
-
-fn is_left_out(event: &Event) -> bool {
-    fault::makes(Mistake::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
-}
-
-/// What a watch wants, and how far it has come. Watches of which this is the same read the same.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Position {
-    range: KeyRange,
-    /// Kinds of events that it does not want.
-    filters: Vec<i32>,
-    prev_kv: bool,
-    /// The first revision that it has not read.
-    pub next: i64,
-    /// It has once read everything that there was, or began with what was to come.
-    follows: bool,
-}
-
 impl Position {
-    /// The beginning of a watch, where the last revision is `current`.
-    #[must_use]
-    pub fn new(request: &WatchCreateRequest, current: i64) -> Self {
-        let next = if request.start_revision > 0 { request.start_revision } else { current + 1 };
-        let (key, range_end) = watched(request);
-        Self {
-            range: KeyRange::new(&key, &range_end),
-            filters: request.filters.clone(),
-            prev_kv: request.prev_kv,
-            next,
-            follows: next > current,
-        }
-    }
-
-    /// Whether it has once read all that there was.
-    #[must_use]
-    pub fn follows(&self) -> bool {
-        self.follows
-    }
-
     /// Parks the watch that is here, if it has heard all that there is for it.
     ///
     /// # Errors
     /// It has to read on: it comes back.
     pub fn park<T>(&self, history: &dyn History, parked: &mut Parked<T>, id: i64, watch: T) -> Result<(), T> {
-        parked.park(id, self.range.clone(), watch, |range, last| self.follows && history.is_unchanged(range, self.next - 1, last))
-    }
-
-    /// Goes on to the revision for which it was woken: there was nothing for it before.
-    pub fn wake_at(&mut self, revision: i64) {
-        self.next = self.next.max(revision + i64::from(fault::makes(Mistake::LateWaking) && revision % 7 == 0));
+        parked
+            .park(id, self.range.clone(), watch, |range, last| self.follows() && history.is_unchanged(range, self.next - 1, last))
     }
 
     /// Reads on, as far as `current`: wanted events, if there are any.
     pub async fn read(&mut self, history: &dyn History, current: i64) -> Result<Vec<Event>, Lost> {
-        let mut batch = history.events(&self.range, self.next, current, self.follows).await?;
-        batch.events.retain(|event| !is_left_out(event));
-        if fault::makes(Mistake::RepeatedEvent) && batch.next % 7 == 0 {
-            batch.events.extend(batch.events.last().cloned());
-        }
-        self.next = batch.next;
-        self.follows |= batch.next > current;
-        let filtered = |event: &Event| {
-            let kind = if event.r#type == EventType::Put as i32 { FilterType::Noput } else { FilterType::Nodelete };
-            self.filters.contains(&(kind as i32))
-        };
-        batch.events.retain(|event| !filtered(event));
-        if !self.prev_kv {
-            for event in &mut batch.events {
-                event.prev_kv = None;
-            }
-        }
-        Ok(batch.events)
+        let batch = history.events(&self.range, self.next, current, self.follows()).await?;
+        Ok(self.advance(batch, current))
     }
 }
 
@@ -229,8 +159,7 @@ impl Watch {
                 parked.take_woken().into_iter().for_each(|(_, (), revision)| self.position.wake_at(revision));
             }
         }
-        let next = self.position.next;
-        self.revision.wait_for(|current| *current >= next).await.is_ok()
+        self.revision.wait_for(|current| !self.position.is_ahead(*current)).await.is_ok()
     }
 
     /// Reads on, once it is ready. If there is anything to say it is in the response; after one that is canceled comes

@@ -1,0 +1,108 @@
+//! When leases end, as their leader counts. Pure: in come the leases there are, renewals and the time; out comes which leases are
+//! over, and what the next leader should know. [`super::lessor`] has the clock and the log.
+//! Invariant: no lease is over before its holder was told it would be, and under one leader what is over stays so.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kontiki_proto::kontiki::store::v1::LeaseCheckpoint;
+use kontiki_proto::kontiki::store::v1::lease_checkpoint::Remaining;
+use tokio::time::Instant;
+
+use crate::fault::{self, Mistake};
+use crate::limits::LEASE_TTL_SECONDS_MIN;
+use crate::raft::types::LeaderId;
+
+/// Leases that are ended together.
+const EXPIRED_MAX: usize = 500;
+/// How often what long leases have left is noted in the log: etcd's interval.
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Leases in one note.
+const CHECKPOINTS_MAX: usize = 1000;
+
+/// An identifier and the entry by which it was granted: clients may be given the same one again.
+type Grant = (i64, u64);
+/// A lease as the state has it: which one, the seconds that were granted, and those that were left when that was noted last.
+pub type Lease = (Grant, i64, i64);
+
+/// The deadlines.
+#[derive(Debug, Default)]
+pub struct Deadlines {
+    ends: BTreeMap<Grant, Instant>,
+    /// Under which leader they count.
+    under: Option<LeaderId>,
+}
+
+impl Deadlines {
+    /// Forgets the deadlines of an earlier leader; tells whether there was another one.
+    pub fn begin(&mut self, leader: LeaderId) -> bool {
+        let is_new = self.under.is_none_or(|known| known < leader);
+        if is_new {
+            *self = Self { ends: BTreeMap::new(), under: Some(leader) };
+        }
+        is_new
+    }
+
+    /// When a lease ends, renewed if asked for. None if it is over and cannot be renewed any more: its end may be on its way
+    /// through the log.
+    pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
+        // What is renewed before a new leader's first look at all leases would be forgotten with that look otherwise.
+        self.begin(leader);
+        let deadline = self.ends.entry(lease).or_insert(now + seconds(left));
+        if renew {
+            if *deadline <= now {
+                return None;
+            }
+            *deadline = now + seconds(ttl);
+        }
+        Some(*deadline)
+    }
+
+    /// Brings the deadlines up to date with the leases there are; returns those that are over.
+    pub fn expired(&mut self, leases: &[Lease], now: Instant) -> Vec<Grant> {
+        let known: BTreeSet<Grant> = leases.iter().map(|(lease, ..)| *lease).collect();
+        self.ends.retain(|lease, _| known.contains(lease));
+        for (lease, _, left) in leases {
+            let left = if fault::makes(Mistake::EarlyExpiry) { left / 2 } else { *left };
+            self.ends.entry(*lease).or_insert_with(|| now + seconds(left));
+        }
+        self.ends.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
+    }
+
+    /// Leaves each lease at least the time of the shortest one. What is over stays so: its end may be on its way through the log.
+    pub fn spare(&mut self, now: Instant) {
+        let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
+        for deadline in self.ends.values_mut().filter(|deadline| **deadline > now) {
+            *deadline = earliest.max(*deadline);
+        }
+    }
+
+    /// What a new leader should know of long leases: those of which a part is over, in as many notes as that takes.
+    pub fn checkpoints(&self, leases: &[Lease], now: Instant) -> Vec<LeaseCheckpoint> {
+        let note = |(lease, ttl, noted): &Lease| {
+            let deadline = *self.ends.get(lease)?;
+            // Rounded up: never early.
+            let seconds = seconds_until(deadline, now).saturating_add(1).min(*ttl);
+            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining { id: lease.0, seconds })
+        };
+        let all: Vec<Remaining> = leases.iter().filter_map(note).collect();
+        all.chunks(CHECKPOINTS_MAX).map(|some| LeaseCheckpoint { leases: some.to_vec() }).collect()
+    }
+}
+
+/// Whole seconds that are left.
+pub fn seconds_until(deadline: Instant, now: Instant) -> i64 {
+    i64::try_from(deadline.saturating_duration_since(now).as_secs()).unwrap_or(i64::MAX)
+}
+
+/// Whether the time of a lease of so many seconds is ever noted.
+pub fn is_long(ttl: i64) -> bool {
+    seconds(ttl) > CHECKPOINT_INTERVAL
+}
+
+fn seconds(ttl: i64) -> Duration {
+    Duration::from_secs(u64::try_from(ttl).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests;

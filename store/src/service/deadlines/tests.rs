@@ -1,0 +1,155 @@
+//! The rules of leases, case by case and in any order of events.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const FIRST: LeaderId = LeaderId { term: 1, node_id: 1 };
+const NEXT: LeaderId = LeaderId { term: 3, node_id: 1 };
+
+#[test]
+fn deadlines_begin_when_a_lease_is_seen_and_end_once() {
+    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let two = [((1, 7), 5, 5), ((2, 7), 60, 60)];
+    assert!(deadlines.begin(FIRST));
+    assert!(deadlines.expired(&two, now).is_empty());
+    assert_eq!(deadlines.expired(&two, now + seconds(6)), vec![(1, 7)]);
+    assert_eq!(deadlines.end(FIRST, two[1], true, now + seconds(6)), Some(now + seconds(66)));
+    assert!(deadlines.begin(NEXT));
+    assert!(deadlines.expired(&two, now + seconds(6)).is_empty(), "a new leader begins anew");
+}
+
+#[test]
+fn what_is_renewed_before_a_new_leader_first_looks_stays_renewed() {
+    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    assert!(deadlines.begin(FIRST));
+    // Ten seconds were left of this lease when that was noted last. Its holder comes first.
+    let noted = ((1, 7), 1000, 10);
+    assert!(deadlines.end(NEXT, noted, true, now).is_some());
+    assert!(!deadlines.begin(NEXT) && !deadlines.begin(FIRST));
+    assert!(deadlines.expired(&[noted], now + seconds(900)).is_empty());
+}
+
+#[test]
+fn a_lease_that_is_over_is_not_renewed_any_more() {
+    let (begin, lease) = (Instant::now(), ((1, 7), 5, 5));
+    for (leader, after, renew, end) in [
+        (FIRST, 4, false, Some(5)),
+        (FIRST, 4, true, Some(9)),
+        (FIRST, 5, false, Some(5)),
+        (FIRST, 5, true, None),
+        (NEXT, 5, false, Some(10)),
+        (NEXT, 6, true, Some(11)),
+    ] {
+        let mut deadlines = Deadlines::default();
+        deadlines.end(FIRST, lease, true, begin);
+        let told = deadlines.end(leader, lease, renew, begin + seconds(after));
+        assert_eq!(told.map(|end| seconds_until(end, begin)), end, "{leader} after {after} s, renewed: {renew}");
+    }
+}
+
+#[test]
+fn an_identifier_that_is_granted_again_begins_anew() {
+    let mut deadlines = Deadlines::default();
+    let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(6));
+    assert!(deadlines.expired(&[((1, 7), 5, 5)], now).is_empty());
+    assert_eq!(deadlines.expired(&[((1, 7), 5, 5)], later), vec![(1, 7)]);
+    assert!(deadlines.expired(&[((1, 9), 5, 5)], later).is_empty(), "it ended and was granted between two looks");
+}
+
+#[test]
+fn leases_are_spared_unless_they_are_over_or_have_time_enough() {
+    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let leases = [((1, 7), 4, 4), ((2, 7), 5, 5), ((3, 7), 60, 60)];
+    deadlines.expired(&leases, now);
+    deadlines.spare(now + seconds(4));
+    let over = |after| deadlines.expired(&leases, now + seconds(after)).len();
+    assert_eq!([4, 5, 6, 59, 60].map(over), [1, 1, 2, 2, 3]);
+}
+
+#[test]
+fn a_new_leader_goes_on_where_long_leases_were_noted() {
+    let mut deadlines = Deadlines::default();
+    let now = Instant::now();
+    let leases = [((1, 7), 5, 5), ((2, 7), 1000, 1000)];
+    deadlines.expired(&leases, now);
+    let noted = deadlines.checkpoints(&leases, now + Duration::from_secs(300));
+    assert_eq!(noted, [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701 }] }], "short ones begin anew");
+    let mut next = Deadlines::default();
+    assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
+    assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "never early");
+    assert_eq!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(702)), vec![(2, 7)]);
+    assert!(deadlines.checkpoints(&[((2, 7), 1000, 701)], now + Duration::from_secs(300)).is_empty(), "noted already");
+}
+
+#[test]
+fn all_long_leases_are_noted_however_many_there_are() {
+    let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+    let leases: Vec<Lease> = (1..=2500).map(|id| ((id, 7), 1000, 1000)).collect();
+    deadlines.expired(&leases, now);
+    let notes = deadlines.checkpoints(&leases, now + CHECKPOINT_INTERVAL);
+    assert_eq!(notes.iter().map(|note| note.leases.len()).collect::<Vec<_>>(), [1000, 1000, 500]);
+    assert!(notes.iter().flat_map(|note| &note.leases).map(|noted| noted.id).eq(1..=2500_i64));
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Pass(Duration),
+    Renew,
+    Look,
+    Spare,
+    Note,
+    Elect,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        // In thousandths of a lease's time.
+        4 => (0..600_u64).prop_map(|part| Step::Pass(Duration::from_millis(part))),
+        1 => Just(Step::Renew),
+        4 => Just(Step::Look),
+        1 => Just(Step::Spare),
+        2 => Just(Step::Note),
+        1 => Just(Step::Elect),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_lease_ends_neither_early_nor_late_and_stays_over_whatever_happens(
+        ttl in prop_oneof![2..6_u32, 301..1000_u32],
+        steps in prop::collection::vec(step(), 0..60),
+    ) {
+        let (mut deadlines, mut leader, mut now) = (Deadlines::default(), FIRST, Instant::now());
+        let (whole, mut lease) = (seconds(ttl.into()), ((1, 7), i64::from(ttl), i64::from(ttl)));
+        // What its holder relies on; when this leader has to end it, once it has seen it; and whether it has said so.
+        let (mut promised, mut latest, mut was_over) = (now + whole, None, false);
+        for step in steps {
+            match step {
+                Step::Pass(part) => now += part * ttl,
+                Step::Renew if deadlines.end(leader, lease, true, now).is_some() => {
+                    prop_assert!(!was_over, "renewed while its end is under way");
+                    (promised, latest, lease.2) = (now + whole, Some(now + whole), lease.1);
+                }
+                Step::Renew => prop_assert!(now >= promised, "refused early"),
+                Step::Look => {
+                    deadlines.begin(leader);
+                    let is_over = deadlines.expired(&[lease], now) == [lease.0];
+                    let is_due = was_over || now >= *latest.get_or_insert(now + seconds(lease.2));
+                    prop_assert!(!is_over || now >= promised, "early");
+                    prop_assert!(is_over || !is_due, "late");
+                    was_over = is_over;
+                }
+                Step::Spare => {
+                    deadlines.spare(now);
+                    latest = latest.map(|latest: Instant| latest.max(now + seconds(LEASE_TTL_SECONDS_MIN)));
+                }
+                Step::Note => {
+                    let notes = deadlines.checkpoints(&[lease], now);
+                    lease.2 = notes.first().map_or(lease.2, |note| note.leases[0].seconds);
+                }
+                Step::Elect => (leader.term, latest, was_over) = (leader.term + 1, None, false),
+            }
+        }
+    }
+}

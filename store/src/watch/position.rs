@@ -1,0 +1,90 @@
+//! How far a watch has come. Pure: in come its request and batches of history, out come the events that it is told.
+//!
+//! One that begins in the past reads history until it has once read all that there was; from then on it follows, and whenever it has
+//! read everything it is ahead, and waits. What a compaction means for each is in [`super::resume`].
+
+use kontiki_proto::etcdserverpb::WatchCreateRequest;
+use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
+use kontiki_proto::mvccpb::{Event, event::EventType};
+
+use super::Batch;
+use crate::fault::{self, Mistake};
+use crate::mvcc::range::KeyRange;
+
+/// The keys that a watch wants. Unlike elsewhere, an empty key is the first of all keys.
+#[must_use]
+pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
+    let first = bytes::Bytes::from_static(b"\0");
+    (if request.key.is_empty() { first } else { request.key.clone() }, request.range_end.clone())
+}
+
+fn is_left_out(event: &Event) -> bool {
+    fault::makes(Mistake::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
+}
+
+/// What a watch wants, and how far it has come. Watches of which this is the same read the same.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Position {
+    pub(super) range: KeyRange,
+    /// Kinds of events that it does not want.
+    filters: Vec<i32>,
+    prev_kv: bool,
+    /// The first revision that it has not read.
+    pub next: i64,
+    /// It has once read everything that there was, or began with what was to come.
+    follows: bool,
+}
+
+impl Position {
+    /// The beginning of a watch, where the last revision is `current`.
+    #[must_use]
+    pub fn new(request: &WatchCreateRequest, current: i64) -> Self {
+        let next = if request.start_revision > 0 { request.start_revision } else { current + 1 };
+        let (key, range_end) = watched(request);
+        Self {
+            range: KeyRange::new(&key, &range_end),
+            filters: request.filters.clone(),
+            prev_kv: request.prev_kv,
+            next,
+            follows: next > current,
+        }
+    }
+
+    /// Whether it has once read all that there was.
+    #[must_use]
+    pub fn follows(&self) -> bool {
+        self.follows
+    }
+
+    /// Whether what it wants next is yet to come, where the last revision is `current`.
+    #[must_use]
+    pub fn is_ahead(&self, current: i64) -> bool {
+        self.next > current
+    }
+
+    /// Goes on to the revision for which it was woken: there was nothing for it before.
+    pub fn wake_at(&mut self, revision: i64) {
+        self.next = self.next.max(revision + i64::from(fault::makes(Mistake::LateWaking) && revision % 7 == 0));
+    }
+
+    /// Goes on behind a batch that was read for it as far as `current`; returns the events that it wants of it.
+    pub fn advance(&mut self, mut batch: Batch, current: i64) -> Vec<Event> {
+        batch.events.retain(|event| !is_left_out(event));
+        if fault::makes(Mistake::RepeatedEvent) && batch.next % 7 == 0 {
+            batch.events.extend(batch.events.last().cloned());
+        }
+        self.next = batch.next;
+        self.follows |= batch.next > current;
+        let filtered = |event: &Event| {
+            let kind = if event.r#type == EventType::Put as i32 { FilterType::Noput } else { FilterType::Nodelete };
+            self.filters.contains(&(kind as i32))
+        };
+        batch.events.retain(|event| !filtered(event));
+        if !self.prev_kv {
+            for event in &mut batch.events {
+                event.prev_kv = None;
+            }
+        }
+        batch.events
+    }
+}

@@ -1,0 +1,69 @@
+//! Where a watch goes on that is not ahead, and what a compaction takes from it. Pure: whoever has the history reads, and asks here
+//! before and after.
+//!
+//! | the watch | its revision is | compacted | else |
+//! |---|---|---|---|
+//! | follows | in memory | hears all | hears all |
+//! | reads history | in memory | ends | hears all but what was before the compaction |
+//! | either | on disk | ends, also if that came while it read | hears all but what was before the compaction |
+//!
+//! The compacted revision is behind a lock, so it comes as a function where a watch that keeps up has no need of it.
+
+use kontiki_proto::mvccpb::Event;
+
+use super::{Batch, Lost};
+use crate::error::Error;
+
+/// How a watch goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// It keeps up: as with etcd, a compaction takes nothing from it.
+    Live,
+    /// It began in the past, and has not caught up yet.
+    History,
+}
+
+impl Way {
+    /// Of a watch that wants revision `from` next.
+    ///
+    /// # Errors
+    /// That is compacted.
+    pub fn of(from: i64, follows: bool, compacted: impl FnOnce() -> i64) -> Result<Self, Lost> {
+        if follows { Ok(Self::Live) } else { is_there(from, compacted()).map(|()| Self::History) }
+    }
+
+    /// What it gets of a batch that was in memory.
+    #[must_use]
+    pub fn through_memory(self, batch: Batch, compacted: impl FnOnce() -> i64) -> Batch {
+        match self {
+            Self::Live => batch,
+            Self::History => without_compacted(batch, compacted()),
+        }
+    }
+}
+
+/// What any watch gets of a read from disk that began at revision `from`, where `compacted` is as it was after that read.
+///
+/// # Errors
+/// It was compacted, so that the read may have gaps and its failure means nothing; or else it failed, which `unreadable` is told.
+pub fn through_disk<E>(
+    from: i64,
+    read: Result<Batch, E>,
+    compacted: i64,
+    unreadable: impl FnOnce(E) -> Error,
+) -> Result<Batch, Lost> {
+    is_there(from, compacted)?;
+    read.map(|batch| without_compacted(batch, compacted)).map_err(|error| Lost::Unreadable(unreadable(error)))
+}
+
+/// Whether history goes back that far.
+fn is_there(revision: i64, compacted: i64) -> Result<(), Lost> {
+    if revision < compacted { Err(Lost::Compacted(compacted)) } else { Ok(()) }
+}
+
+/// What was before the compacted revision is gone, even while somebody still has it.
+fn without_compacted(mut batch: Batch, compacted: i64) -> Batch {
+    let is_oldest = |event: &&mut Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
+    batch.events.iter_mut().take_while(is_oldest).for_each(|event| event.prev_kv = None);
+    batch
+}

@@ -1,0 +1,144 @@
+//! Where a watch goes on: case by case, and in any order of writes, compactions and reads.
+
+use std::ops::RangeInclusive;
+
+use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
+use kontiki_proto::mvccpb::{KeyValue, event::EventType};
+use proptest::prelude::*;
+
+use super::resume::{Way, through_disk};
+use super::*;
+
+/// One event a revision; every third is a removal.
+fn batch(revisions: RangeInclusive<i64>) -> Batch {
+    let event = |mod_revision| Event {
+        r#type: if mod_revision % 3 == 0 { EventType::Delete } else { EventType::Put } as i32,
+        kv: Some(KeyValue { mod_revision, ..Default::default() }),
+        prev_kv: Some(KeyValue::default()),
+    };
+    Batch { next: revisions.end() + 1, events: revisions.map(event).collect() }
+}
+
+/// Their revisions, and whether they have what was before.
+fn shown(events: &[Event]) -> Vec<(i64, bool)> {
+    events.iter().map(|event| (event.kv.as_ref().unwrap().mod_revision, event.prev_kv.is_some())).collect()
+}
+
+fn begin(start_revision: i64, current: i64) -> Position {
+    Position::new(&WatchCreateRequest { start_revision, ..Default::default() }, current)
+}
+
+#[test]
+fn a_watch_begins_in_history_or_ahead_and_follows_once_it_has_read_all() {
+    let standing = |position: &Position, current| (position.next, position.follows(), position.is_ahead(current));
+    for (start, expected) in [(0, (6, true, true)), (5, (5, false, false)), (6, (6, true, true)), (9, (9, true, true))] {
+        assert_eq!(standing(&begin(start, 5), 5), expected, "from {start}");
+    }
+    let mut position = begin(2, 5);
+    position.advance(batch(2..=4), 5);
+    assert_eq!(standing(&position, 5), (5, false, false));
+    position.advance(batch(5..=5), 5);
+    assert_eq!(standing(&position, 5), (6, true, true));
+    position.advance(batch(6..=6), 9);
+    assert_eq!(standing(&position, 9), (7, true, false), "it follows still where it lags");
+}
+
+#[test]
+fn a_watch_that_is_woken_goes_forward_only() {
+    let mut position = begin(9, 5);
+    position.wake_at(6);
+    assert_eq!(position.next, 9);
+    position.wake_at(12);
+    assert_eq!(position.next, 12);
+}
+
+#[test]
+fn a_watch_goes_past_what_it_does_not_want() {
+    for (filters, prev_kv, expected) in [
+        (vec![], false, vec![(2, false), (3, false)]),
+        (vec![FilterType::Noput as i32], true, vec![(3, true)]),
+        (vec![FilterType::Nodelete as i32], true, vec![(2, true)]),
+    ] {
+        let mut position = Position::new(&WatchCreateRequest { filters, prev_kv, ..Default::default() }, 1);
+        assert_eq!((shown(&position.advance(batch(2..=3), 3)), position.next), (expected, 4));
+    }
+}
+
+#[test]
+fn a_compaction_ends_a_watch_that_is_before_it_unless_that_follows_in_memory() {
+    let (all, oldest, ended) = (Ok(vec![(4, true), (5, true)]), Ok(vec![(4, false), (5, true)]), Err(Lost::Compacted(5)));
+    for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
+        let memory = |follows| Way::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
+        let disk = through_disk(4, Ok(batch(4..=5)), compacted, |error| error);
+        let heard = [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
+        assert_eq!(heard.each_ref(), [live, others, others], "compacted at {compacted}");
+    }
+}
+
+#[test]
+fn a_watch_that_keeps_up_does_not_ask_what_is_compacted() {
+    let asked = || -> i64 { panic!("that takes a lock") };
+    assert_eq!(Way::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
+}
+
+#[test]
+fn a_read_that_fails_counts_as_damage_only_where_nothing_was_compacted_under_it() {
+    assert_eq!(through_disk(4, Err(()), 4, |()| Error::Stopped).unwrap_err(), Lost::Unreadable(Error::Stopped));
+    assert_eq!(through_disk(4, Err(()), 5, |()| panic!("taken for damage")).unwrap_err(), Lost::Compacted(5));
+}
+
+/// What happens before a watch reads again, and while it does.
+#[derive(Clone, Debug)]
+struct Turn {
+    written: i64,
+    /// Revisions that memory holds.
+    kept: i64,
+    /// Revisions that a batch takes.
+    room: i64,
+    /// How far behind the last revision somebody compacts while it reads.
+    compaction: Option<i64>,
+}
+
+fn turn() -> impl Strategy<Value = Turn> {
+    let parts = (0..4_i64, 0..8_i64, 1..6_i64, prop::option::weighted(0.3, 0..8_i64));
+    parts.prop_map(|(written, kept, room, compaction)| Turn { written, kept, room, compaction })
+}
+
+proptest! {
+    #[test]
+    fn a_watch_hears_each_revision_once_and_in_order_until_a_compaction_overtakes_it(
+        start in 0..12_i64,
+        mut compacted in 0..=6_i64,
+        turns in prop::collection::vec(turn(), 0..40),
+    ) {
+        let mut current = 6;
+        let mut position = begin(start, current);
+        let mut wanted = if start == 0 { current + 1 } else { start };
+        let mut has_caught_up = wanted > current;
+        for Turn { written, kept, room, compaction } in turns {
+            current += written;
+            prop_assert_eq!(position.is_ahead(current), wanted > current);
+            if wanted > current {
+                continue;
+            }
+            let (from, is_in_memory) = (position.next, position.next > current - kept);
+            let (to, way) = (current.min(from + room - 1), Way::of(from, position.follows(), || compacted));
+            compacted = compacted.max(compaction.map_or(0, |behind| current - behind));
+            let read = way.and_then(|way| {
+                if is_in_memory {
+                    return Ok(way.through_memory(batch(from..=to), || compacted));
+                }
+                // The disk lacks what is compacted, and does not say so.
+                through_disk(from, Ok(batch(from.max(compacted)..=to)), compacted, |error| error)
+            });
+            let Ok(read) = read else {
+                prop_assert!(wanted < compacted && !(has_caught_up && is_in_memory), "ended without need");
+                break;
+            };
+            let heard = shown(&position.advance(read, current));
+            prop_assert!(heard.iter().map(|(revision, _)| *revision).eq(wanted..=to), "{:?} from {} to {}", heard, wanted, to);
+            wanted = to + 1;
+            has_caught_up |= wanted > current;
+        }
+    }
+}
