@@ -1,20 +1,99 @@
-//! What `service` needs to drive openraft: its settings, and the names that come with the methods of [`super::types::Raft`].
+//! Consensus as `service` drives it: what it may ask for, here and in `change`, and what it may know, in `seen`.
 //!
-//! The names are openraft's own, handed on as they are: they list what `service` depends on, and hide nothing.
+//! openraft's handle, its metrics and its errors go no further than `raft`: the compiler sees to that.
 
+mod change;
+mod seen;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::SnapshotPolicy;
-pub use openraft::async_runtime::WatchReceiver;
-pub use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-pub use openraft::impls::ProgressResponder;
-pub use openraft::{ChangeMembers, Instant, ServerState};
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
 
-use crate::Options;
+pub use self::change::Step;
+pub use self::seen::{Indexes, Lead, Role, Roles};
+use super::log::LogStore;
+use super::machine::Machine;
+use super::network::Network;
+use super::types::{Batch, LeaderId, Peer, Raft};
+use crate::error::Error;
 use crate::fault::{self, Mistake};
+use crate::{Options, StartError};
+
+/// A member's running consensus; clones share it. Once it has ended, what waits for it fails with [`Error::Stopped`].
+#[derive(Clone)]
+pub struct Engine {
+    member: u64,
+    pub(super) raft: Raft,
+}
+
+impl Engine {
+    /// Starts it, on the caller's runtime.
+    pub async fn start(
+        member: u64,
+        options: &Options,
+        network: Network,
+        log: LogStore,
+        machine: Machine,
+    ) -> Result<Self, StartError> {
+        let config = Arc::new(config(options).map_err(StartError::Options)?);
+        Ok(Self { member, raft: Raft::new(member, config, network, log, machine).await.map_err(failed)? })
+    }
+
+    /// Begins a cluster of these members, unless there is one.
+    pub async fn begin(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
+        // Every member begins with the same membership; one that the others reached first is told so.
+        if !self.raft.is_initialized().await.map_err(failed)?
+            && let Err(error) = self.raft.initialize(members).await
+        {
+            tracing::debug!(%error, "the cluster exists already");
+        }
+        Ok(())
+    }
+
+    /// Lets a member that starts campaign at once.
+    pub async fn campaign(&self) -> Result<(), StartError> {
+        self.raft.trigger().elect(true).await.map_err(failed)
+    }
+
+    /// Sends a heartbeat, if this member leads.
+    pub async fn heartbeat(&self) -> Result<(), Error> {
+        self.raft.trigger().heartbeat().await.map_err(|_| Error::Stopped)
+    }
+
+    /// Tells another voter to lead; waits for no answer, and cannot be taken back.
+    pub async fn transfer(&self, next: u64) -> Result<(), Error> {
+        self.raft.trigger().transfer_leader(next).await.map_err(|_| Error::Stopped)
+    }
+
+    /// Proposes a batch to this member as exactly that leader. False: certainly not in the log. An error: unknown.
+    pub async fn propose(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
+        let (responder, result) = ProgressResponder::complete_only();
+        let write = self.raft.write(Batch(batch)).with_leader(leader).responder(responder);
+        write.await.map_err(|_| Error::Stopped)?;
+        match result.await {
+            Ok(Ok(_)) => Ok(true),
+            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => Err(Error::LeaderChanged),
+            Ok(Err(_)) => Ok(false),
+        }
+    }
+
+    /// Ends it, and waits for that.
+    pub async fn shutdown(&self) -> std::io::Result<()> {
+        self.raft.shutdown().await.map_err(|error| std::io::Error::other(error.to_string()))
+    }
+}
+
+fn failed(error: impl std::fmt::Display) -> StartError {
+    StartError::Raft(error.to_string())
+}
 
 /// openraft's settings for a member's options, or why there are none.
-pub fn config(options: &Options) -> Result<openraft::Config, String> {
+fn config(options: &Options) -> Result<openraft::Config, String> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "kontiki".to_owned(),

@@ -3,8 +3,8 @@
 //! In come batches of proposals (bytes) and peers' messages; out come committed entries, in order,
 //! to the state machine, and what this member knows of the leader. Everything that is written or
 //! sent is our own protobuf ([`wire`]), never openraft's serialisation.
-//! It is no wall: `service` calls the methods of [`types::Raft`] and reads its metrics, with the names of [`engine`], and
-//! `state` and `backup` look into entries and memberships. Another Raft would change those places too.
+//! `service` drives it through [`engine::Engine`] alone. The plain data of [`types`] is openraft's still: `service`, `state` and
+//! `backup` look into votes, entries and memberships, and another Raft would have to give them the same shape.
 //! Invariant: the log has one strict order for votes and entries, and nothing counts before its fsync.
 
 pub mod connection;

@@ -8,6 +8,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeader
 use pb::peer_server::Peer as PeerApi;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::engine::Engine;
 use super::snapshot::Incoming;
 use super::traffic::MEMBER;
 use super::types::{Config, Peer, Raft, Snapshot};
@@ -30,8 +31,8 @@ pub struct PeerService {
 impl PeerService {
     /// Over a running Raft.
     #[must_use]
-    pub fn new(raft: Raft, core: Arc<Core>, budget: Arc<Budget>) -> Self {
-        Self { raft, core, budget }
+    pub fn new(engine: Engine, core: Arc<Core>, budget: Arc<Budget>) -> Self {
+        Self { raft: engine.raft, core, budget }
     }
 }
 

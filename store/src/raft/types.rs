@@ -49,8 +49,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::Runtime,
 );
 
-/// The consensus engine over our state machine.
-pub type Raft = openraft::Raft<Config, super::machine::Machine>;
+/// openraft over our state machine; all others have [`super::engine::Engine`].
+pub(super) type Raft = openraft::Raft<Config, super::machine::Machine>;
 /// Position in the log.
 pub type LogId = openraft::type_config::alias::LogIdOf<Config>;
 /// Term and member of a leader; totally ordered along the log.

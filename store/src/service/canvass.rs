@@ -15,8 +15,9 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 
 use super::core::Core;
 use crate::error::Error;
+use crate::raft::engine::Lead;
 use crate::raft::framed::questions::{Answer, Question};
-use crate::raft::types::{LeaderId, Membership, StoredMembership, Vote};
+use crate::raft::types::{LeaderId, Membership, StoredMembership};
 use crate::raft::wire;
 
 /// A voter that has not answered by then is asked anew.
@@ -38,15 +39,8 @@ impl Office {
     /// # Errors
     /// It does not lead, or does not know yet what earlier leaders have committed: it does once something of its own is.
     pub async fn of(core: &Core) -> Result<Self, Error> {
-        let member = core.member_id;
-        let read = core.raft()?.with_raft_state(move |state| {
-            let vote: Vote = *state.vote_ref();
-            let committed = state.local_committed().filter(|committed| committed.leader_id == vote.leader_id)?;
-            let leads = vote.committed && vote.leader_id.node_id == member;
-            let membership = state.membership_state.effective().clone();
-            leads.then_some(Self { leader: vote.leader_id, committed: committed.index, membership })
-        });
-        read.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)
+        let Lead { leader, committed, membership } = core.raft()?.lead().await?;
+        Ok(Self { leader, committed, membership })
     }
 
     /// The index that a read has to wait for which began before these members said for whom they had voted last, if that settles it.

@@ -21,12 +21,12 @@ use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::kv::Leadership;
 use crate::metrics::Metrics;
-use crate::raft::engine::{ClientWriteError, ProgressResponder, WatchReceiver};
+use crate::raft::engine::Engine;
 use crate::raft::framed::questions::{Answer, Question, Unanswered};
 use crate::raft::log::LogStore;
 use crate::raft::network::Network;
 use crate::raft::traffic::Line;
-use crate::raft::types::{Batch, LeaderId, Raft, StoredMembership};
+use crate::raft::types::{LeaderId, StoredMembership};
 use crate::state::compact::Pace;
 use crate::state::store::State;
 
@@ -52,7 +52,7 @@ pub struct Core {
     /// Counters.
     pub metrics: Arc<Metrics>,
     /// Set once it runs.
-    pub raft: OnceLock<Raft>,
+    pub raft: OnceLock<Engine>,
     /// Makes connections.
     pub network: Network,
     /// Since when members answer without a break, while this member leads.
@@ -91,18 +91,16 @@ impl Core {
     }
 
     /// The running Raft.
-    pub fn raft(&self) -> Result<&Raft, Error> {
+    pub fn raft(&self) -> Result<&Engine, Error> {
         self.raft.get().ok_or(Error::Stopped)
     }
 
     /// Brings the counters of the log up to date.
     pub fn note_progress(&self) {
         let Ok(raft) = self.raft() else { return };
-        let index = |id: Option<crate::raft::types::LogId>| id.map_or(0, |id| id.index.cast_signed());
-        let data = raft.data_metrics();
-        let now = data.borrow_watched();
-        self.metrics.proposals_committed.set(index(now.cluster_committed));
-        self.metrics.proposals_applied.set(index(now.last_applied));
+        let now = raft.indexes();
+        self.metrics.proposals_committed.set(now.committed.cast_signed());
+        self.metrics.proposals_applied.set(now.applied.cast_signed());
     }
 
     /// The leader, if this member knows one.
@@ -125,7 +123,7 @@ impl Core {
 
     /// The membership in force, applied or not.
     pub fn membership(&self) -> Result<Arc<StoredMembership>, Error> {
-        Ok(self.raft()?.server_metrics().borrow_watched().membership_config.clone())
+        Ok(self.raft()?.membership())
     }
 
     /// A connection to a leader.
@@ -173,15 +171,7 @@ impl Core {
     /// An error: unknown.
     pub async fn propose_here(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
         fail_points::pass(Moment::BeforeLeaderSend).await;
-        let (responder, result) = ProgressResponder::complete_only();
-        let write = self.raft()?.write(Batch(batch)).with_leader(leader).responder(responder);
-        write.await.map_err(|_| Error::Stopped)?;
-        match result.await {
-            Ok(Ok(_)) => Ok(true),
-            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(Error::LeaderChanged),
-            Ok(Err(_)) => Ok(false),
-            Err(_) => Err(Error::LeaderChanged),
-        }
+        self.raft()?.propose(leader, batch).await
     }
 
     /// Confirms with a quorum that this member leads; one round serves all that wait.

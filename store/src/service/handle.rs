@@ -15,7 +15,6 @@ use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::limits::PROPOSAL_TIMEOUT;
 use crate::metrics::served::Counted;
-use crate::raft::engine::WatchReceiver;
 use crate::raft::types::Peer;
 use crate::state::apply::{Decided, Outcome};
 use crate::state::compact::Pace;
@@ -129,8 +128,7 @@ impl Handle {
 
     /// The first index that this member's log still holds: a follower that lacks more gets a snapshot.
     pub fn log_begin(&self) -> Result<u64, Error> {
-        let purged = self.core.raft()?.data_metrics().borrow_watched().purged;
-        Ok(purged.map_or(0, |purged| purged.index + 1))
+        Ok(self.core.raft()?.indexes().first)
     }
 
     /// Brings those metrics up to date that are only looked at now and then.

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::kv::{Kv, Leadership};
 use crate::metrics::served::Served;
 use crate::mvcc::check;
-use crate::raft::engine::WatchReceiver;
+use crate::raft::engine::Indexes;
 use crate::state::apply::Outcome;
 use crate::state::shared::Encoded;
 use crate::state::store::State;
@@ -200,11 +200,7 @@ impl Kv for Handle {
     }
 
     async fn status(&self) -> Result<pb::StatusResponse, Error> {
-        let data = self.core.raft()?.data_metrics();
-        let (last, applied) = {
-            let data = data.borrow_watched();
-            (data.last_log.map_or(0, |id| id.index), data.last_applied.map_or(0, |id| id.index))
-        };
+        let Indexes { last, applied, .. } = self.core.raft()?.indexes();
         let seen = *self.core.leadership.borrow();
         let (size, used) = self.sizes().await?;
         let mut errors = if seen.leader_id.is_none() { vec![Error::NoLeader.to_string()] } else { vec![] };

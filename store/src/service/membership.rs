@@ -17,8 +17,8 @@ use super::members::{self, Known};
 use super::read_index;
 use crate::error::Error;
 use crate::limits::PROPOSAL_TIMEOUT;
-use crate::raft::engine::{ChangeMembers, ChangeMembershipError, ClientWriteError, Instant as _, RaftError, WatchReceiver};
-use crate::raft::types::{Config, Membership, Peer};
+use crate::raft::engine::Step;
+use crate::raft::types::{Membership, Peer};
 use crate::raft::wire;
 
 /// How often members are looked at.
@@ -148,7 +148,7 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
     match change {
         Change::Add(member) => {
             members::may_add(&known, &member.peer_urls, member.learner, learners_max, request.strict)?;
-            write(core, ChangeMembers::AddNodes([(member.id, wire::to_peer(&member))].into())).await
+            core.raft()?.change(Step::Add(member.id, wire::to_peer(&member))).await
         }
         Change::Remove(id) => {
             members::may_remove(&known, id, request.strict)?;
@@ -157,7 +157,7 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
         Change::Update(member) => {
             members::may_update(&known, member.id, &member.peer_urls)?;
             let before = peer(core, member.id)?;
-            write(core, ChangeMembers::SetNodes([(member.id, Peer { urls: member.peer_urls, ..before })].into())).await
+            core.raft()?.change(Step::Update(member.id, Peer { urls: member.peer_urls, ..before })).await
         }
         Change::Promote(id) => {
             let promoted = async {
@@ -193,7 +193,7 @@ pub async fn transfer(core: &Core, next: u64) -> Result<(), Error> {
         Ok(())
     };
     tokio::time::timeout(PROPOSAL_TIMEOUT, waiting).await.map_err(|_| Error::Timeout)??;
-    core.raft()?.trigger().transfer_leader(next).await.map_err(|_| Error::Stopped)
+    core.raft()?.transfer(next).await
 }
 
 /// Lets another member lead before this one ends, so that nobody waits for an election.
@@ -217,8 +217,7 @@ fn successor(core: &Core) -> Result<Option<u64>, Error> {
 
 async fn promote(core: &Core, id: u64) -> Result<u64, Error> {
     let member = Peer { learner: false, ..peer(core, id)? };
-    let voter = vec![ChangeMembers::SetNodes([(id, member)].into()), ChangeMembers::AddVoterIds([id].into())];
-    write(core, ChangeMembers::Batch(voter)).await
+    core.raft()?.change(Step::Promote(id, member)).await
 }
 
 async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
@@ -232,8 +231,7 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     }
     // Nobody knows afterwards where it is.
     let mut gone = core.network.client(id, peer(core, id)?.url());
-    let change = if votes { ChangeMembers::RemoveVoters([id].into()) } else { ChangeMembers::RemoveNodes([id].into()) };
-    let index = write(core, change).await?;
+    let index = core.raft()?.change(if votes { Step::RemoveVoter(id) } else { Step::RemoveLearner(id) }).await?;
     // Nobody writes to it any more. If this is lost it finds out by asking, as long as the others are there.
     let farewell = gone.removed(wire_pb::RemovedRequest { member: id });
     if !matches!(tokio::time::timeout(FAREWELL_MAX, farewell).await, Ok(Ok(_))) {
@@ -242,39 +240,13 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     Ok(index)
 }
 
-async fn write(core: &Core, change: ChangeMembers<u64, Peer>) -> Result<u64, Error> {
-    match core.raft()?.change_membership(change, false).await {
-        Ok(written) => Ok(written.log_id.index),
-        Err(RaftError::APIError(error)) => Err(refusal(&error)),
-        Err(RaftError::Fatal(_)) => Err(Error::Stopped),
-    }
-}
-
-fn refusal(error: &ClientWriteError<Config>) -> Error {
-    match error {
-        ClientWriteError::ForwardToLeader(_) => Error::NotLeader,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => Error::LeaderChanged,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::LearnerNotFound(_)) => Error::MemberNotFound,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::EmptyMembership(_)) => Error::MemberNotEnoughStarted,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => Error::LeaderChanged,
-        other => Error::Internal(other.to_string()),
-    }
-}
-
 fn peer(core: &Core, id: u64) -> Result<Peer, Error> {
     core.membership()?.membership().get_node(&id).cloned().ok_or(Error::MemberNotFound)
 }
 
 /// How much of the log a member has, and how much there is.
 fn progress(core: &Core, id: u64) -> Result<(u64, u64), Error> {
-    let metrics = core.raft()?.data_metrics();
-    let metrics = metrics.borrow_watched();
-    let last = metrics.last_log.map_or(0, |id| id.index);
-    if id == core.member_id {
-        return Ok((last, last));
-    }
-    let matched = metrics.replication.as_ref().and_then(|replication| replication.get(&id)).copied().flatten();
-    Ok((matched.map_or(0, |id| id.index), last))
+    Ok(core.raft()?.progress(id))
 }
 
 /// What the leader knows of all members.
@@ -362,10 +334,7 @@ pub fn there(core: &Core) -> BTreeMap<u64, bool> {
 fn answering(core: &Core) -> Vec<u64> {
     let mut answering = vec![core.member_id];
     if let Ok(raft) = core.raft() {
-        let metrics = raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let acks = metrics.heartbeat.iter().flatten();
-        answering.extend(acks.filter(|(_, last)| last.is_some_and(|last| last.elapsed() < SILENCE_MAX)).map(|(id, _)| *id));
+        answering.extend(raft.answering(SILENCE_MAX));
     }
     answering
 }

@@ -131,7 +131,7 @@ pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
 /// What a follower asks its leader.
 pub async fn question(core: &Core) -> Result<Question, Error> {
     // Read once the reads that wait had begun: that is what makes it worth something.
-    let vote = core.raft()?.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| Error::Stopped)?;
+    let vote = core.raft()?.vote().await?;
     Ok(Question::ReadIndex(wire_pb::ReadIndexRequest { member: core.member_id, vote: Some(wire::vote(&vote)) }))
 }
 

@@ -16,12 +16,12 @@ use super::{buffers, callers, compactor, corruption, heard, identity, lessor, me
 use crate::auth::Caller;
 use crate::kv::Leadership;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::raft::engine::{self, Instant as _, ServerState, WatchReceiver};
+use crate::raft::engine::{Engine, Role};
 use crate::raft::framed;
 use crate::raft::machine::Machine;
 use crate::raft::server::PeerService;
 use crate::raft::traffic::Counting;
-use crate::raft::types::{Peer, Raft};
+use crate::raft::types::Peer;
 use crate::socket::Bound;
 use crate::state::rocks::Budget;
 use crate::tls::{self, Connection};
@@ -50,10 +50,7 @@ pub(super) async fn consensus(
     // Goes on where an earlier process ended.
     machine.clean();
     tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
-    let config = Arc::new(engine::config(&core.options).map_err(StartError::Options)?);
-    let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
-    let raft = Raft::new(core.member_id, config, core.network.clone(), core.log.clone(), machine).await;
-    let raft = raft.map_err(|error| failed(&error))?;
+    let raft = Engine::start(core.member_id, &core.options, core.network.clone(), core.log.clone(), machine).await?;
     core.raft.get_or_init(|| raft.clone());
     serve_peers(&core, &raft, peers, &budget)?;
     tokio::spawn(follow_leader(core.clone(), raft.clone()));
@@ -77,21 +74,16 @@ pub(super) async fn consensus(
     tokio::spawn(introduce(core.clone()));
     if core.is_alone() {
         // Nobody else could lead, so there is nothing to wait for.
-        raft.trigger().elect(true).await.map_err(|error| failed(&error))?;
+        raft.campaign().await?;
     }
     if !members.is_empty() {
-        // Every member begins with the same membership; one that the others reached first is told so.
-        if !raft.is_initialized().await.map_err(|error| failed(&error))?
-            && let Err(error) = raft.initialize(members).await
-        {
-            tracing::debug!(%error, "the cluster exists already");
-        }
+        raft.begin(members).await?;
         identity::begun(&core.options.data_dir);
     }
     Ok(())
 }
 
-fn serve_peers(core: &Arc<Core>, raft: &Raft, peers: Vec<Entrance>, budget: &Arc<Budget>) -> Result<(), StartError> {
+fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<Entrance>, budget: &Arc<Budget>) -> Result<(), StartError> {
     for entrance in peers {
         let failed = |source| StartError::Io { what: "cannot listen for peers".to_owned(), source };
         let incoming = match entrance {
@@ -124,7 +116,7 @@ fn serve_peers(core: &Arc<Core>, raft: &Raft, peers: Vec<Entrance>, budget: &Arc
 }
 
 /// Sends heartbeats while this member leads.
-async fn beat(core: Arc<Core>, raft: Raft) {
+async fn beat(core: Arc<Core>, raft: Engine) {
     let mut interval = tokio::time::interval(core.options.heartbeat);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut leader = core.leader.subscribe();
@@ -133,7 +125,7 @@ async fn beat(core: Arc<Core>, raft: Raft) {
             // Whoever leads nobody is not woken.
             let leads = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id == core.member_id)).await.is_ok();
             interval.tick().await;
-            leads && raft.trigger().heartbeat().await.is_ok()
+            leads && raft.heartbeat().await.is_ok()
         };
         if core.stop.run_until_cancelled(due).await != Some(true) {
             return;
@@ -141,23 +133,16 @@ async fn beat(core: Arc<Core>, raft: Raft) {
     }
 }
 
-/// How long ago a quorum answered this member as its leader.
-fn quorum_silence(raft: &Raft) -> Option<Duration> {
-    raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
-}
-
 /// Keeps what the rest of the member knows of the leader up to date.
-async fn follow_leader(core: Arc<Core>, raft: Raft) {
-    let mut metrics = raft.server_metrics();
+async fn follow_leader(core: Arc<Core>, raft: Engine) {
+    let mut roles = raft.roles();
     let patience = heard::patience(core.options.election);
     let mut since = Instant::now();
     loop {
         {
-            let now = metrics.borrow_and_update();
-            core.network.learn(now.membership_config.membership());
-            let leader_id = now.current_leader;
-            let term = now.vote.leader_id.term;
-            let leader = leader_id.map(|_| now.vote.leader_id);
+            let Role { leader, term, leads, membership } = roles.now();
+            core.network.learn(membership.membership());
+            let leader_id = leader.map(|leader| leader.node_id);
             core.state.set_term(term);
             let changed = core.leader.send_if_modified(|current| std::mem::replace(current, leader) != leader);
             if changed {
@@ -171,17 +156,16 @@ async fn follow_leader(core: Arc<Core>, raft: Raft) {
                 let what = if leader.is_some() { "elected leader" } else { "lost leader" };
                 tracing::info!(leader_id, term, "{what}");
             }
-            let leader_id = if now.membership_config.membership().voter_ids().eq([core.member_id]) {
+            let leader_id = if membership.membership().voter_ids().eq([core.member_id]) {
                 // Nobody has to be heard.
                 leader_id
             } else {
-                let leads = now.state == ServerState::Leader;
-                let silence = if leads { quorum_silence(&raft) } else { core.heard.silence() };
+                let silence = if leads { raft.quorum_silence() } else { core.heard.silence() };
                 heard::known(leader_id, since.elapsed(), silence, patience)
             };
-            core.network.set_cut_off(now.state == ServerState::Leader && leader_id.is_none());
+            core.network.set_cut_off(leads && leader_id.is_none());
             core.metrics.has_leader.set(i64::from(leader_id.is_some()));
-            core.metrics.is_leader.set(i64::from(now.state == ServerState::Leader));
+            core.metrics.is_leader.set(i64::from(leads));
             let seen = Leadership { member_id: core.member_id, leader_id, term };
             let before = core.leadership.borrow().leader_id.filter(|before| *before != core.member_id);
             if let (Some(lost), None) = (before, leader_id) {
@@ -192,15 +176,15 @@ async fn follow_leader(core: Arc<Core>, raft: Raft) {
         core.note_progress();
         crate::room::tidy();
         tokio::select! {
-            changed = metrics.changed() => if changed.is_err() { break },
+            changed = roles.changed() => if changed.is_err() { break },
             // What each commit changes is worth a look now and then, not a wake-up each time.
             () = tokio::time::sleep(PROGRESS_PERIOD.min(patience / 2)) => {}
             () = core.stop.cancelled() => break,
         }
     }
     if !core.stop.is_cancelled() {
-        let why = raft.metrics().borrow_watched().running_state.clone();
-        tracing::error!(?why, "consensus has ended; this member has to be started again");
+        let why = raft.failure();
+        tracing::error!(why, "consensus has ended; this member has to be started again");
         core.state.failed().cancel();
     }
     // Without consensus nobody is known to lead.

@@ -21,6 +21,7 @@ use super::{BEGIN, CALLER_BYTES, Line, Messages, Other, Purpose, framed};
 use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::fault::{self, Mistake};
+use crate::raft::engine::Engine;
 use crate::raft::server::to_append;
 use crate::raft::types::{Config, LeaderId, Raft};
 use crate::raft::wire;
@@ -35,14 +36,14 @@ const ACCEPTED_MAX: usize = 64;
 /// Answers callers of this module's, until the member stops; out come the connections of all others.
 pub fn sort(
     core: Arc<Core>,
-    raft: Raft,
+    engine: Engine,
     mut incoming: mpsc::Receiver<Result<Connection, IoError>>,
 ) -> mpsc::Receiver<Result<Connection, IoError>> {
     let (others, receiver) = mpsc::channel(ACCEPTED_MAX);
     tokio::spawn(async move {
         while let Some(accepted) = incoming.recv().await {
             let Ok(connection) = accepted else { continue };
-            let (core, raft, others) = (core.clone(), raft.clone(), others.clone());
+            let (core, raft, others) = (core.clone(), engine.raft.clone(), others.clone());
             tokio::spawn(async move {
                 let stop = core.stop.clone();
                 drop(stop.run_until_cancelled(answer(core, raft, connection, others)).await);
@@ -189,7 +190,7 @@ async fn reply(core: &Core, question: Question) -> Result<Answer, Error> {
             Ok(Answer::ReadIndex(pb::ReadIndexResponse { index }))
         }
         Question::Vote(_) => {
-            let vote = core.raft()?.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| Error::Stopped)?;
+            let vote = core.raft()?.vote().await?;
             Ok(Answer::Vote(wire::vote(&vote)))
         }
     }
