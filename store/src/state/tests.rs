@@ -3,15 +3,15 @@
 //! revision and the whole history must be the same.
 #![allow(clippy::unwrap_used)]
 
+mod applying;
+mod cleaning;
+mod watches;
+
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
-use kontiki_proto::mvccpb::Event;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use proptest::prelude::*;
@@ -28,8 +28,8 @@ use crate::error::Error;
 use crate::memory::model::Model;
 use crate::mvcc::check;
 use crate::mvcc::range::KeyRange;
-use crate::raft::types::{Batch, Entry, LeaderId, LogId, Membership};
-use crate::watch::{History, Watch};
+use crate::raft::types::{Batch, Entry, LeaderId, LogId};
+use crate::watch::History;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -325,172 +325,4 @@ proptest! {
         let counted = Size { bytes: i64::try_from(database.bytes()).unwrap(), keys: database.keys() };
         prop_assert_eq!(counted, super::view::measure(&database).unwrap());
     }
-}
-
-#[test]
-fn a_compaction_takes_nothing_from_a_watch_that_keeps_up() {
-    let mut real = Real::new();
-    let state = real.state.clone().unwrap();
-    let watch = |start_revision| {
-        let request = pb::WatchCreateRequest { key: "a".into(), start_revision, prev_kv: true, ..Default::default() };
-        Watch::new(state.clone(), &request)
-    };
-    let mut follower = watch(0);
-    let put = || Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
-    let newest = 4;
-    let compact = Operation::Compact(pb::CompactionRequest { revision: newest, physical: false });
-    for operation in [put(), put(), put(), compact] {
-        real.apply(&[operation]);
-    }
-    assert_eq!((state.current_revision(), state.compacted()), (newest, newest));
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let heard = runtime.block_on(follower.read()).unwrap();
-    assert!(!heard.canceled, "{}", heard.cancel_reason);
-    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [2, 3, newest]);
-    let late = runtime.block_on(watch(2).read()).unwrap();
-    assert_eq!((late.canceled, late.compact_revision), (true, newest), "whoever begins there is too late");
-    let oldest = runtime.block_on(watch(newest).read()).unwrap();
-    let previous = |events: &[Event]| events.last().unwrap().prev_kv.as_ref().map(|kv| kv.mod_revision);
-    assert_eq!((previous(&heard.events), previous(&oldest.events)), (Some(newest - 1), None), "what was before is gone");
-}
-
-#[test]
-fn a_watch_by_itself_is_woken_by_its_own_keys_alone() {
-    let mut real = Real::new();
-    let state = real.state.clone().unwrap();
-    let mut watch = Watch::new(state.clone(), &pb::WatchCreateRequest { key: "own".into(), ..Default::default() });
-    let mut is_ready_after = |key: &'static str| {
-        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })]);
-        state.announce();
-        watch.ready().now_or_never().is_some()
-    };
-    assert_eq!(["other", "other", "own"].map(&mut is_ready_after), [false, false, true]);
-    let heard = watch.read().now_or_never().flatten().unwrap();
-    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [4]);
-}
-
-#[test]
-fn a_transaction_that_removes_everything_may_put_something() {
-    let mut real = Real::new();
-    let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
-    let everything =
-        || Request::RequestDeleteRange(pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false });
-    let transaction = |requests: Vec<Request>| {
-        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
-        Operation::Txn(pb::TxnRequest { success, ..Default::default() })
-    };
-    real.apply(&[transaction(vec![put("a"), put("b")]), transaction(vec![everything(), put("b"), put("c")])]);
-    real.apply(&[transaction(vec![put("d"), everything()])]);
-    let state = real.state.clone().unwrap();
-    let all = KeyRange::new(&"\0".into(), &"\0".into());
-    let events = super::history::read(&state.database(), &all, 3, 4).unwrap().events;
-    let told = events.iter().map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, &*kv.key, kv.version));
-    let expected: [(i64, &[u8], i64); 6] = [(3, b"a", 0), (3, b"b", 1), (3, b"c", 1), (4, b"d", 0), (4, b"b", 0), (4, b"c", 0)];
-    assert_eq!(told.collect::<Vec<_>>(), expected);
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let recent = runtime.block_on(state.events(&all, 3, 4, false)).unwrap().events;
-    assert_eq!(
-        recent.iter().map(|event| &event.kv).collect::<Vec<_>>(),
-        events.iter().map(|event| &event.kv).collect::<Vec<_>>()
-    );
-}
-
-#[test]
-fn cleaning_up_goes_on_where_it_was_stopped() {
-    let mut real = Real::new();
-    for key in ["a", "b", "c"].repeat(3) {
-        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() })]);
-    }
-    real.apply(&[Operation::Compact(pb::CompactionRequest { revision: 10, physical: false })]);
-    let state = real.state.clone().unwrap();
-    let bytes = || state.database().bytes();
-    let all = bytes();
-    let stopped = Pace { step: 1, ..Pace::default() };
-    stopped.stop.cancel();
-    state.clean(&stopped);
-    let some = bytes();
-    assert!(some < all && some > all / 3, "{some} of {all} are left after the first step");
-    state.clean(&Pace::default());
-    assert_eq!(bytes(), all / 3, "one version of three is left");
-}
-
-#[tokio::test]
-async fn what_is_compacted_while_somebody_cleans_up_goes_as_well() {
-    let mut real = Real::new();
-    for _ in 0..300 {
-        real.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
-    }
-    let state = real.state.clone().unwrap();
-    let all = state.database().bytes();
-    let compact = |revision| Operation::Compact(pb::CompactionRequest { revision, physical: false });
-    real.apply(&[compact(150)]);
-    let (first, pace) = (state.clone(), Pace { step: 1, pause: Duration::from_millis(1), ..Pace::default() });
-    let cleaning = tokio::task::spawn_blocking(move || first.clean(&pace));
-    while !state.database().torn.load(Ordering::Relaxed) && !cleaning.is_finished() {
-        tokio::task::yield_now().await;
-    }
-    real.apply(&[compact(301)]);
-    state.clean(&Pace::default());
-    cleaning.await.unwrap();
-    assert!(state.database().bytes() < all / 100, "one version is left");
-}
-
-#[test]
-fn the_alarm_of_a_member_that_went_is_over_after_a_restart_too() {
-    let mut real = Real::new();
-    let membership = |members: &[u64]| {
-        let voters = members.iter().copied().collect::<std::collections::BTreeSet<u64>>();
-        openraft::EntryPayload::Membership(Membership::new_with_defaults(vec![voters], members.iter().copied()))
-    };
-    let raise = || {
-        let (action, alarm) = (pb::alarm_request::AlarmAction::Activate as i32, pb::AlarmType::Corrupt as i32);
-        Operation::Alarm(pb::AlarmRequest { action, member_id: 2, alarm })
-    };
-    real.index += 1;
-    real.apply_entry(membership(&[1, 2]));
-    real.apply(&[raise()]);
-    assert_eq!(real.state.as_ref().unwrap().alarms().len(), 1);
-    real.index += 1;
-    real.apply_entry(membership(&[1]));
-    real.apply(&[raise()]);
-    assert!(real.state.as_ref().unwrap().alarms().is_empty(), "what it said last is heard when it has gone");
-    assert!(real.open().alarms().is_empty(), "members that start again must apply what the others do");
-}
-
-#[test]
-fn a_replaced_state_goes_once_nobody_reads_it() {
-    let (mut real, mut sender) = (Real::new(), Real::new());
-    let put = [Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })];
-    real.apply(&put);
-    let state = real.state.clone().unwrap();
-    let reader = state.database();
-    sender.apply(&put);
-    sender.apply(&put);
-    let received = state.outgoing();
-    sender.state.as_ref().unwrap().database().checkpoint(received.path()).unwrap();
-    state.install(received.path()).unwrap();
-    assert_eq!(real.folders().len(), 2);
-    assert!(super::view::digest(&reader, 2).is_ok(), "whoever reads the old one goes on");
-    drop(reader);
-    assert_eq!(real.folders().len(), 1);
-    drop(state);
-    assert_eq!(real.open().current_revision(), 3, "the new one stays");
-}
-
-#[test]
-fn the_end_of_a_lease_ends_no_later_one_of_the_same_identifier() {
-    let mut real = Real::new();
-    let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 });
-    let end = |granted| Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 1, granted });
-    let granted = |real: &Real| real.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted);
-    real.apply(&[grant()]);
-    let first = granted(&real).unwrap();
-    real.apply(&[end(first)]);
-    assert_eq!(granted(&real), None);
-    real.apply(&[grant()]);
-    real.open();
-    assert_eq!(real.apply(&[end(first)]), [Err(Error::LeaseNotFound)], "it was proposed twice");
-    let second = granted(&real).unwrap();
-    assert_ne!(first, second);
-    assert_eq!(real.apply(&[end(0)]), [Ok("()".to_owned())], "a client means whichever there is");
 }

@@ -1,0 +1,70 @@
+//! Entries whose outcome depends on what came before them: transactions, alarms, the ends of leases.
+
+use super::*;
+use crate::raft::types::{Membership, Payload};
+
+#[test]
+fn a_transaction_that_removes_everything_may_put_something() {
+    let mut real = Real::new();
+    let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
+    let everything =
+        || Request::RequestDeleteRange(pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false });
+    let transaction = |requests: Vec<Request>| {
+        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+        Operation::Txn(pb::TxnRequest { success, ..Default::default() })
+    };
+    real.apply(&[transaction(vec![put("a"), put("b")]), transaction(vec![everything(), put("b"), put("c")])]);
+    real.apply(&[transaction(vec![put("d"), everything()])]);
+    let state = real.state.clone().unwrap();
+    let all = KeyRange::new(&"\0".into(), &"\0".into());
+    let events = crate::state::history::read(&state.database(), &all, 3, 4).unwrap().events;
+    let told = events.iter().map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, &*kv.key, kv.version));
+    let expected: [(i64, &[u8], i64); 6] = [(3, b"a", 0), (3, b"b", 1), (3, b"c", 1), (4, b"d", 0), (4, b"b", 0), (4, b"c", 0)];
+    assert_eq!(told.collect::<Vec<_>>(), expected);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let recent = runtime.block_on(state.events(&all, 3, 4, false)).unwrap().events;
+    assert_eq!(
+        recent.iter().map(|event| &event.kv).collect::<Vec<_>>(),
+        events.iter().map(|event| &event.kv).collect::<Vec<_>>()
+    );
+}
+
+#[test]
+fn the_alarm_of_a_member_that_went_is_over_after_a_restart_too() {
+    let mut real = Real::new();
+    let membership = |members: &[u64]| {
+        let voters = members.iter().copied().collect::<std::collections::BTreeSet<u64>>();
+        Payload::Membership(Membership::new_with_defaults(vec![voters], members.iter().copied()))
+    };
+    let raise = || {
+        let (action, alarm) = (pb::alarm_request::AlarmAction::Activate as i32, pb::AlarmType::Corrupt as i32);
+        Operation::Alarm(pb::AlarmRequest { action, member_id: 2, alarm })
+    };
+    real.index += 1;
+    real.apply_entry(membership(&[1, 2]));
+    real.apply(&[raise()]);
+    assert_eq!(real.state.as_ref().unwrap().alarms().len(), 1);
+    real.index += 1;
+    real.apply_entry(membership(&[1]));
+    real.apply(&[raise()]);
+    assert!(real.state.as_ref().unwrap().alarms().is_empty(), "what it said last is heard when it has gone");
+    assert!(real.open().alarms().is_empty(), "members that start again must apply what the others do");
+}
+
+#[test]
+fn the_end_of_a_lease_ends_no_later_one_of_the_same_identifier() {
+    let mut real = Real::new();
+    let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 });
+    let end = |granted| Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 1, granted });
+    let granted = |real: &Real| real.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted);
+    real.apply(&[grant()]);
+    let first = granted(&real).unwrap();
+    real.apply(&[end(first)]);
+    assert_eq!(granted(&real), None);
+    real.apply(&[grant()]);
+    real.open();
+    assert_eq!(real.apply(&[end(first)]), [Err(Error::LeaseNotFound)], "it was proposed twice");
+    let second = granted(&real).unwrap();
+    assert_ne!(first, second);
+    assert_eq!(real.apply(&[end(0)]), [Ok("()".to_owned())], "a client means whichever there is");
+}

@@ -1,0 +1,66 @@
+//! What is compacted or replaced goes from the disk.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::*;
+
+#[test]
+fn cleaning_up_goes_on_where_it_was_stopped() {
+    let mut real = Real::new();
+    for key in ["a", "b", "c"].repeat(3) {
+        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() })]);
+    }
+    real.apply(&[Operation::Compact(pb::CompactionRequest { revision: 10, physical: false })]);
+    let state = real.state.clone().unwrap();
+    let bytes = || state.database().bytes();
+    let all = bytes();
+    let stopped = Pace { step: 1, ..Pace::default() };
+    stopped.stop.cancel();
+    state.clean(&stopped);
+    let some = bytes();
+    assert!(some < all && some > all / 3, "{some} of {all} are left after the first step");
+    state.clean(&Pace::default());
+    assert_eq!(bytes(), all / 3, "one version of three is left");
+}
+
+#[tokio::test]
+async fn what_is_compacted_while_somebody_cleans_up_goes_as_well() {
+    let mut real = Real::new();
+    for _ in 0..300 {
+        real.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
+    }
+    let state = real.state.clone().unwrap();
+    let all = state.database().bytes();
+    let compact = |revision| Operation::Compact(pb::CompactionRequest { revision, physical: false });
+    real.apply(&[compact(150)]);
+    let (first, pace) = (state.clone(), Pace { step: 1, pause: Duration::from_millis(1), ..Pace::default() });
+    let cleaning = tokio::task::spawn_blocking(move || first.clean(&pace));
+    while !state.database().torn.load(Ordering::Relaxed) && !cleaning.is_finished() {
+        tokio::task::yield_now().await;
+    }
+    real.apply(&[compact(301)]);
+    state.clean(&Pace::default());
+    cleaning.await.unwrap();
+    assert!(state.database().bytes() < all / 100, "one version is left");
+}
+
+#[test]
+fn a_replaced_state_goes_once_nobody_reads_it() {
+    let (mut real, mut sender) = (Real::new(), Real::new());
+    let put = [Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })];
+    real.apply(&put);
+    let state = real.state.clone().unwrap();
+    let reader = state.database();
+    sender.apply(&put);
+    sender.apply(&put);
+    let received = state.outgoing();
+    sender.state.as_ref().unwrap().database().checkpoint(received.path()).unwrap();
+    state.install(received.path()).unwrap();
+    assert_eq!(real.folders().len(), 2);
+    assert!(crate::state::view::digest(&reader, 2).is_ok(), "whoever reads the old one goes on");
+    drop(reader);
+    assert_eq!(real.folders().len(), 1);
+    drop(state);
+    assert_eq!(real.open().current_revision(), 3, "the new one stays");
+}

@@ -1,0 +1,49 @@
+//! What a watch hears of the state on disk, and what wakes it.
+
+use futures::FutureExt;
+use kontiki_proto::mvccpb::Event;
+
+use super::*;
+use crate::watch::Watch;
+
+#[test]
+fn a_compaction_takes_nothing_from_a_watch_that_keeps_up() {
+    let mut real = Real::new();
+    let state = real.state.clone().unwrap();
+    let watch = |start_revision| {
+        let request = pb::WatchCreateRequest { key: "a".into(), start_revision, prev_kv: true, ..Default::default() };
+        Watch::new(state.clone(), &request)
+    };
+    let mut follower = watch(0);
+    let put = || Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
+    let newest = 4;
+    let compact = Operation::Compact(pb::CompactionRequest { revision: newest, physical: false });
+    for operation in [put(), put(), put(), compact] {
+        real.apply(&[operation]);
+    }
+    assert_eq!((state.current_revision(), state.compacted()), (newest, newest));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let heard = runtime.block_on(follower.read()).unwrap();
+    assert!(!heard.canceled, "{}", heard.cancel_reason);
+    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [2, 3, newest]);
+    let late = runtime.block_on(watch(2).read()).unwrap();
+    assert_eq!((late.canceled, late.compact_revision), (true, newest), "whoever begins there is too late");
+    let oldest = runtime.block_on(watch(newest).read()).unwrap();
+    let previous = |events: &[Event]| events.last().unwrap().prev_kv.as_ref().map(|kv| kv.mod_revision);
+    assert_eq!((previous(&heard.events), previous(&oldest.events)), (Some(newest - 1), None), "what was before is gone");
+}
+
+#[test]
+fn a_watch_by_itself_is_woken_by_its_own_keys_alone() {
+    let mut real = Real::new();
+    let state = real.state.clone().unwrap();
+    let mut watch = Watch::new(state.clone(), &pb::WatchCreateRequest { key: "own".into(), ..Default::default() });
+    let mut is_ready_after = |key: &'static str| {
+        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })]);
+        state.announce();
+        watch.ready().now_or_never().is_some()
+    };
+    assert_eq!(["other", "other", "own"].map(&mut is_ready_after), [false, false, true]);
+    let heard = watch.read().now_or_never().flatten().unwrap();
+    assert_eq!(heard.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [4]);
+}
