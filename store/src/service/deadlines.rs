@@ -31,6 +31,8 @@ pub struct Deadlines {
     ends: BTreeMap<Grant, Instant>,
     /// Under which leader they count.
     under: Option<LeaderId>,
+    /// When it looked at them last.
+    looked: Option<Instant>,
 }
 
 impl Deadlines {
@@ -38,7 +40,7 @@ impl Deadlines {
     pub fn begin(&mut self, leader: LeaderId) -> bool {
         let is_new = self.under.is_none_or(|known| known < leader);
         if is_new {
-            *self = Self { ends: BTreeMap::new(), under: Some(leader) };
+            *self = Self { under: Some(leader), ..Self::default() };
         }
         is_new
     }
@@ -48,6 +50,7 @@ impl Deadlines {
     pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
         // What is renewed before a new leader's first look at all leases would be forgotten with that look otherwise.
         self.begin(leader);
+        self.go_on(now);
         let deadline = self.ends.entry(lease).or_insert(now + seconds(left));
         if renew {
             if *deadline <= now {
@@ -69,10 +72,28 @@ impl Deadlines {
         self.ends.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
     }
 
-    /// Leaves each lease at least the time of the shortest one. What is over stays so: its end may be on its way through the log.
-    pub fn spare(&mut self, now: Instant) {
+    /// Takes note that the leader looks at the leases, which it does often. Where no quorum answers it, no holder can renew.
+    pub fn look(&mut self, has_quorum: bool, now: Instant) {
+        self.go_on(now);
+        self.looked = Some(now);
+        if !has_quorum {
+            self.spare(now, now);
+        }
+    }
+
+    /// A leader that has not looked for long stood still, and has heard no holder either.
+    fn go_on(&mut self, now: Instant) {
+        if let Some(looked) = self.looked.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN)) {
+            self.spare(looked, now);
+            self.looked = Some(now);
+        }
+    }
+
+    /// Leaves each lease at least the time of the shortest one. What was over `then` stays so: its end may be on its way through
+    /// the log.
+    fn spare(&mut self, then: Instant, now: Instant) {
         let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
-        for deadline in self.ends.values_mut().filter(|deadline| **deadline > now) {
+        for deadline in self.ends.values_mut().filter(|deadline| **deadline > then) {
             *deadline = earliest.max(*deadline);
         }
     }

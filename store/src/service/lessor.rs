@@ -59,13 +59,16 @@ pub async fn run(core: Arc<Core>) {
         if core.lessor.deadlines.lock().begin(leader) {
             noted = Instant::now();
         }
-        if core.leadership.borrow().leader_id.is_none() {
-            // No quorum answers, as when its disks stall. Holders are told that nobody leads, and cannot renew; and this
-            // member may go on without the election after which their time would begin anew.
-            core.lessor.deadlines.lock().spare(Instant::now());
-        }
+        // Waits while an entry is applied, and so for a disk of the state that stalls.
         let (leases, now) = (core.state.leases(), Instant::now());
-        let expired = core.lessor.deadlines.lock().expired(&leases, now);
+        // Without a quorum, as when its disks stall, holders are told that nobody leads; and this member may go on without the
+        // election after which their time would begin anew.
+        let has_quorum = core.leadership.borrow().leader_id.is_some();
+        let expired = {
+            let mut deadlines = core.lessor.deadlines.lock();
+            deadlines.look(has_quorum, now);
+            deadlines.expired(&leases, now)
+        };
         for (id, granted) in expired {
             let core = core.clone();
             tokio::spawn(async move {

@@ -62,9 +62,26 @@ fn leases_are_spared_unless_they_are_over_or_have_time_enough() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     let leases = [((1, 7), 4, 4), ((2, 7), 5, 5), ((3, 7), 60, 60)];
     deadlines.expired(&leases, now);
-    deadlines.spare(now + seconds(4));
+    deadlines.look(false, now + seconds(4));
     let over = |after| deadlines.expired(&leases, now + seconds(after)).len();
     assert_eq!([4, 5, 6, 59, 60].map(over), [1, 1, 2, 2, 3]);
+}
+
+#[test]
+fn no_lease_ends_while_its_leader_stands_still_whoever_comes_first_afterwards() {
+    let leases = [((1, 7), 2, 2), ((2, 7), 5, 5)];
+    for holder_is_first in [false, true] {
+        let (mut deadlines, now) = (Deadlines::default(), Instant::now());
+        deadlines.begin(FIRST);
+        deadlines.expired(&leases, now);
+        deadlines.look(true, now + seconds(2));
+        let later = now + seconds(12);
+        if holder_is_first {
+            assert_eq!(deadlines.end(FIRST, leases[1], true, later), Some(later + seconds(5)));
+        }
+        deadlines.look(true, later);
+        assert_eq!(deadlines.expired(&leases, later), [(1, 7)], "that one was over before");
+    }
 }
 
 #[test]
@@ -141,7 +158,7 @@ proptest! {
                     was_over = is_over;
                 }
                 Step::Spare => {
-                    deadlines.spare(now);
+                    deadlines.spare(now, now);
                     latest = latest.map(|latest: Instant| latest.max(now + seconds(LEASE_TTL_SECONDS_MIN)));
                 }
                 Step::Note => {
