@@ -42,6 +42,7 @@ SIMULATION = @$(WITH_ROCKSDB) && $(TESTS) --quiet --features kontiki-store/simul
 simulation: setup
 	$(SIMULATION) --seeds 200
 	$(SIMULATION) --leases
+	$(SIMULATION) --members
 	$(SIMULATION) --mutations
 
 simulate: setup

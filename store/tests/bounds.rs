@@ -27,11 +27,17 @@ use common::{Running, own_address};
 #[path = "common/alone.rs"]
 mod alone;
 use alone::{channel, member, member_with, within};
+#[path = "common/heap.rs"]
+mod heap;
 
 /// One measures the memory of the process, in which the others would work beside it.
 static ALONE: Mutex<()> = Mutex::const_new(());
 /// Requests under way at once.
 const AT_ONCE: usize = 256;
+/// What ten thousand leases with a key each may take, with the newest events and entries, and with their client.
+const LEASES_BYTES_MAX: usize = 32 << 20;
+/// What 60 MB of values may take: the newest events and entries, and copies of the one that is under way.
+const VALUES_BYTES_MAX: usize = 32 << 20;
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
@@ -123,6 +129,7 @@ async fn ten_thousand_leases_live_and_only_short_ones_end() {
     let handle = member(&folder).await;
     let channel = channel(&handle).await;
     let client = LeaseClient::new(channel.clone());
+    let before = heap::begin();
     // Every tenth is short.
     let grant = |id: i64| {
         let (mut client, mut kv) = (client.clone(), KvClient::new(channel.clone()));
@@ -161,6 +168,21 @@ async fn ten_thousand_leases_live_and_only_short_ones_end() {
     assert_eq!(there.iter().map(|lease| lease.id).collect::<BTreeSet<_>>(), left);
     let found = handle.range(everything()).await.unwrap().kvs;
     assert_eq!(found.into_iter().map(|kv| kv.key).collect::<BTreeSet<_>>(), keys);
+    let more = heap::most().saturating_sub(before);
+    assert!(more < LEASES_BYTES_MAX, "{} KiB more", more >> 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_values_do_not_stay_in_memory() {
+    let _alone = ALONE.lock().await;
+    let folder = tempfile::tempdir().unwrap();
+    let handle = member(&folder).await;
+    let before = heap::begin();
+    for number in 0..40 {
+        handle.put(put(format!("k{number}"), vec![b'v'; 1_500_000])).await.unwrap();
+    }
+    let more = heap::most().saturating_sub(before);
+    assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
 }
 
 async fn three(folder: &tempfile::TempDir) -> Vec<Running> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -31,6 +31,8 @@ pub struct Disk {
     pub broken: AtomicBool,
     /// Syncs take at least this long, for now.
     pub stall_ms: Mutex<u64>,
+    /// How many it has begun.
+    pub syncs: AtomicU64,
 }
 
 struct Inner {
@@ -73,7 +75,7 @@ impl Disk {
     pub fn new(speed: Speed, random: StdRng) -> Self {
         let inner = Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
         let (lies, broken) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { speed, inner: Mutex::new(inner), lies, broken, stall_ms: Mutex::new(0) }
+        Self { speed, inner: Mutex::new(inner), lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
     }
 
     /// The power goes. Of the writes that were not synced, some of the first may have made it.
@@ -121,6 +123,7 @@ impl Device for Disk {
             inner.unsynced.push(records);
             inner.unsynced.len()
         };
+        self.syncs.fetch_add(1, Ordering::SeqCst);
         let time = self.sync_time();
         if !time.is_zero() {
             tokio::time::sleep(time).await;

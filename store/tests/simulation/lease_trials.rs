@@ -28,7 +28,8 @@ const STALL_MS: u64 = 10_000;
 const TTL: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
 
-type Trial = fn(&Path) -> Result<(), String>;
+/// It gets a folder, and says what does not hold.
+pub type Trial = fn(&Path) -> Result<(), String>;
 
 const TRIALS: [(&str, Trial); 6] = [
     ("the leader's disk stalls", a_leader_whose_disk_stalls_keeps_its_office_and_the_leases),
@@ -41,14 +42,19 @@ const TRIALS: [(&str, Trial); 6] = [
 
 /// Runs them all.
 pub fn all() -> ExitCode {
+    run("leases", &TRIALS)
+}
+
+/// Runs the trials of a subject.
+pub fn run(subject: &str, trials: &[(&str, Trial)]) -> ExitCode {
     entropy::begin(SEED);
     let mut code = ExitCode::SUCCESS;
-    for (name, trial) in TRIALS {
+    for (name, trial) in trials {
         let root = runner::folder();
         match trial(&root) {
-            Ok(()) => println!("leases, {name}: holds"),
+            Ok(()) => println!("{subject}, {name}: holds"),
             Err(error) => {
-                println!("leases, {name}: fails: {error}");
+                println!("{subject}, {name}: fails: {error}");
                 code = ExitCode::FAILURE;
             }
         }
@@ -152,13 +158,13 @@ fn the_next_leader_goes_on_with_the_time_that_was_noted(root: &Path) -> Result<(
     demand((before..=720).contains(&left), format_args!("{before} seconds were left under one leader, {left} under the next"))
 }
 
-fn demand(holds: bool, otherwise: impl Display) -> Result<(), String> {
+pub fn demand(holds: bool, otherwise: impl Display) -> Result<(), String> {
     if holds { Ok(()) } else { Err(otherwise.to_string()) }
 }
 
 /// Renews a lease until that fails once. Whoever needs a leader, as etcd's client does, is not served by a member
 /// that knows of none.
-async fn hold(handle: Handle, id: i64, needs_leader: bool) {
+pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
     loop {
         let is_refused = needs_leader && handle.leadership().borrow().leader_id.is_none();
         if !is_refused && handle.lease_keep_alive(id).await.is_err() {
@@ -179,38 +185,46 @@ async fn write(handle: Handle, pause: Duration, written: Arc<AtomicU64>) {
 }
 
 /// Members with fast disks on a fast network.
-struct Cluster {
+pub struct Cluster {
     trace: Arc<Trace>,
-    network: Arc<Network>,
-    members: Vec<Member>,
+    pub network: Arc<Network>,
+    pub members: Vec<Member>,
+    options: Vec<Options>,
 }
 
 impl Cluster {
     /// Starts so many, and lets them settle.
-    fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
+    pub fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
         clock::set(0);
         let trace = Arc::new(Trace::default());
         let network = Network::new(SEED, Latency { least_ms: 1, spread_ms: 0 }, trace.clone());
         let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        let mut members = vec![];
+        let (mut members, mut all_options) = (vec![], vec![]);
         for number in 0..many {
             let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
             options.initial_cluster = (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
             options.rocksdb_bytes = 1 << 20;
-            // Consensus waits for the disk when it purges the log.
-            options.flush_entries = 100_000;
             change(&mut options);
+            all_options.push(options.clone());
             let mut member = Member::new(number, Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)), root);
             member.start(options, &network, trace.clone(), drop).map_err(|error| error.to_string())?;
             members.push(member);
         }
-        let mut cluster = Self { trace, network, members };
+        let mut cluster = Self { trace, network, members, options: all_options };
         cluster.leader()?;
         cluster.pass(1000);
         Ok(cluster)
     }
 
-    fn pass(&mut self, milliseconds: u64) {
+    /// Cuts the power of a member, and starts it again.
+    pub fn restart(&mut self, number: usize) -> Result<(), String> {
+        let (member, options) = (&mut self.members[number], self.options[number].clone());
+        let restarted =
+            member.power_cut(&self.network).and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
+        restarted.map_err(|error| error.to_string())
+    }
+
+    pub fn pass(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds {
             clock::set(self.trace.tick());
             self.network.deliver();
@@ -218,7 +232,7 @@ impl Cluster {
         }
     }
 
-    fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
+    pub fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
         for _ in 0..STEPS_MAX {
             if let Some(found) = found(self) {
                 return Ok(found);
@@ -229,21 +243,21 @@ impl Cluster {
     }
 
     /// The member that leads, once one does.
-    fn leader(&mut self) -> Result<usize, String> {
+    pub fn leader(&mut self) -> Result<usize, String> {
         let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
         self.until("leader", |cluster| cluster.members.iter().position(|member| member.handle().is_some_and(leads)))
     }
 
-    fn terms(&self) -> Vec<u64> {
+    pub fn terms(&self) -> Vec<u64> {
         self.members.iter().filter_map(Member::handle).map(|handle| handle.leadership().borrow().term).collect()
     }
 
-    fn handle(&self, number: usize) -> Result<Handle, String> {
+    pub fn handle(&self, number: usize) -> Result<Handle, String> {
         self.members[number].handle().ok_or_else(|| format!("member {number} does not run"))
     }
 
     /// Lets time pass until a member has answered.
-    fn ask<E: Display>(
+    pub fn ask<E: Display>(
         &mut self,
         number: usize,
         question: impl Future<Output = Result<i64, E>> + Send + 'static,
@@ -257,13 +271,13 @@ impl Cluster {
         self.until("answer", |_| told.lock().take())?
     }
 
-    fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
+    pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
         let (handle, request) = (self.handle(number)?, pb::LeaseGrantRequest { id: 0, ttl });
         self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
     }
 
     /// Seconds that a lease has left; less than none if it is gone.
-    fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
+    pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
         let (handle, request) = (self.handle(number)?, pb::LeaseTimeToLiveRequest { id, keys: false });
         self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })
     }

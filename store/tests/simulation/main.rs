@@ -3,6 +3,7 @@
 //! `simulation --seeds N` runs seeds 1 to N, each in a process of its own, the first twenty twice;
 //! `simulation --seed K` runs one, and `--trace` prints everything that happened in it;
 //! `simulation --leases` tries leases under long stalls, jumps of the time of day and a change of leader;
+//! `simulation --members` tries what members do when they purge in a stall, stand still, are cut off, or have many writers;
 //! `simulation --mutations` makes mistakes on purpose, and each must be found.
 
 mod check;
@@ -16,6 +17,7 @@ mod lease_trials;
 mod leases;
 mod made_up;
 mod member;
+mod member_trials;
 mod mutations;
 mod network;
 mod past;
@@ -38,6 +40,7 @@ fn main() -> ExitCode {
     match number("--seed") {
         Some(seed) => runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace")),
         None if has("--leases") => lease_trials::all(),
+        None if has("--members") => member_trials::all(),
         None if has("--mutations") => runner::mutations(),
         None => runner::many(number("--seeds").unwrap_or(200)),
     }

@@ -42,8 +42,8 @@ pub enum Command {
     Vote(Vec<u8>, Done),
     /// Everything from an index on goes.
     Truncate(u64, Done),
-    /// Everything up to an index goes; its record stays.
-    Purge(u64, Vec<u8>, Done),
+    /// Everything up to an index goes; its record stays. Nobody waits for that.
+    Purge(u64, Vec<u8>),
 }
 
 impl Command {
@@ -96,6 +96,11 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
         fail_points::reach(Moment::AfterSave);
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log; this member stops");
+            // Those who wait behind it are told too: a purge has nobody who would be.
+            commands.close();
+            while let Some((next, _)) = commands.recv().await {
+                group.add(next);
+            }
         } else if let Some((last, cuts)) = group.last {
             memory.lock().written(last, cuts);
         }
@@ -144,10 +149,7 @@ impl Group {
                 self.records.push(Record::Truncated(from));
                 self.done.push(done);
             }
-            Command::Purge(upto, record, done) => {
-                self.records.push(Record::Purged(upto, record));
-                self.done.push(done);
-            }
+            Command::Purge(upto, record) => self.records.push(Record::Purged(upto, record)),
         }
     }
 }

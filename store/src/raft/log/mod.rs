@@ -105,17 +105,25 @@ impl LogStore {
 
     /// Entries from one index up to before another, wherever they are. Blocks for those that are not in memory.
     fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let cached = self.shared.memory.lock().read(start, end);
-        // The range may begin before what is kept in memory: older entries are on disk for sure.
-        cached.or_else(|first_cached| {
-            let mut entries = self.read(start, end.min(first_cached))?;
-            if end > first_cached {
-                let rest = self.shared.memory.lock().read(first_cached, end);
-                // Evicted meanwhile, so it is on disk by now.
-                entries.extend(rest.or_else(|_| self.read(first_cached, end))?);
+        let (mut entries, mut next) = (Vec::new(), start);
+        loop {
+            let cached = self.shared.memory.lock().read(next, end);
+            match cached {
+                Ok(all) if next == start => return Ok(all),
+                Ok(rest) => {
+                    entries.extend(rest);
+                    // The disk may not know of a purge yet: it still has some of those entries, and never got others.
+                    let begin = self.begin();
+                    entries.retain(|entry| entry.log_id.index >= begin);
+                    return Ok(entries);
+                }
+                // What is before that is on disk, or purged. More may leave memory while it is read.
+                Err(first_cached) => {
+                    entries.extend(self.read(next, end.min(first_cached))?);
+                    next = first_cached;
+                }
             }
-            Ok(entries)
-        })
+        }
     }
 
     /// As many of them as one append takes; none unless the first is there.
@@ -225,12 +233,17 @@ impl RaftLogStorage<Config> for LogStore {
         self.wait(|done| Command::Truncate(next, done)).await
     }
 
+    /// Waits for no disk, for heartbeats would wait too. It keeps its place in the order of writes: a crash that takes it
+    /// takes all that came later. The log is then longer than it need be, or ends before the state: such a one is purged at the
+    /// next start.
     async fn purge(&mut self, log_id: LogId) -> Result<(), IoError> {
         self.shared.memory.lock().purge(log_id);
         let record = codec::log_id(codec::PURGED_KEY, &log_id);
-        self.wait(|done| Command::Purge(log_id.index, record, done)).await
+        self.shared.writer.send(Command::Purge(log_id.index, record)).await
     }
 }
 
+#[cfg(test)]
+mod stall_tests;
 #[cfg(test)]
 mod tests;

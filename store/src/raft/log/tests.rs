@@ -37,12 +37,12 @@ async fn openrafts_storage_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }
 
-fn entry(index: u64) -> Entry {
+pub(super) fn entry(index: u64) -> Entry {
     let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
     Entry { log_id, payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 100].into())) }
 }
 
-fn open(path: &Path) -> Result<LogStore, OpenError> {
+pub(super) fn open(path: &Path) -> Result<LogStore, OpenError> {
     LogStore::open(path, Arc::new(Metrics::default()))
 }
 
@@ -59,7 +59,7 @@ async fn ten_entries(path: &Path) -> PathBuf {
     path.join("00000000000000000001.log")
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();
         std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
@@ -240,6 +240,8 @@ async fn segments_go_with_their_last_entry_and_take_nothing_along() {
     let before = segments(folder.path()).len();
     assert_eq!(before, 5);
     log.purge(large(6).log_id).await.unwrap();
+    // This cuts nothing off, and waits for the writes before it.
+    log.truncate_after(Some(large(9).log_id)).await.unwrap();
     assert_eq!(segments(folder.path()).len(), 2);
     assert_eq!(log.try_get_log_entries(0..20).await.unwrap(), (7..10).map(large).collect::<Vec<_>>());
     drop(log);

@@ -1,0 +1,128 @@
+//! The log on a disk that stalls: what is read meanwhile, and what a crash leaves.
+#![allow(clippy::unwrap_used)]
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::FutureExt;
+use openraft::storage::RaftLogStorageExt;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::device::{Held, Record};
+use super::tests::{copy, entry, open};
+use super::*;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Health {
+    Stalled,
+    Working,
+    Broken,
+}
+
+/// Real files, which take no write at first.
+struct Disk {
+    files: Files,
+    health: watch::Sender<Health>,
+    /// How many records each write had.
+    writes: Mutex<Vec<usize>>,
+    /// What happens while the next read takes its time.
+    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+}
+
+#[async_trait::async_trait]
+impl Device for Disk {
+    async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
+        let health = *self.health.subscribe().wait_for(|health| *health != Health::Stalled).await.unwrap();
+        if health == Health::Broken {
+            return Err(IoError::other("the disk is broken"));
+        }
+        self.writes.lock().push(records.len());
+        self.files.write(records).await
+    }
+
+    fn read(&self, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
+        self.meanwhile.lock().take().into_iter().for_each(|happen| happen());
+        self.files.read(start, end)
+    }
+
+    fn held(&self) -> Result<Held, IoError> {
+        self.files.held()
+    }
+}
+
+/// A log whose entries 0 to 4 are on the disk alone, which stalls.
+async fn stalled(folder: &Path) -> (LogStore, Arc<Disk>) {
+    let files = Files::open(folder, Arc::default()).unwrap();
+    files.write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect()).await.unwrap();
+    let health = watch::Sender::new(Health::Stalled);
+    let disk = Arc::new(Disk { files, health, writes: Mutex::default(), meanwhile: Mutex::default() });
+    (LogStore::over(disk.clone(), Arc::default()).unwrap(), disk)
+}
+
+/// Time stands still for as long as anybody has something to do.
+async fn settle() {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+/// Queues entries; the task ends once they are on the disk.
+async fn append(log: &LogStore, indexes: Range<u64>) -> JoinHandle<Result<(), String>> {
+    let mut log = log.clone();
+    let written = tokio::spawn(async move { log.blocking_append(indexes.map(entry)).await.map_err(|error| error.to_string()) });
+    settle().await;
+    written
+}
+
+async fn indexes(log: &mut LogStore) -> Vec<u64> {
+    log.try_get_log_entries(0..100).await.unwrap().iter().map(|entry| entry.log_id.index).collect()
+}
+
+/// Where the log begins after a power cut at this moment, and its entries.
+async fn after_a_crash(folder: &Path) -> (u64, Vec<u64>) {
+    let copied = tempfile::tempdir().unwrap();
+    copy(folder, copied.path());
+    let mut log = open(copied.path()).unwrap();
+    (log.begin(), indexes(&mut log).await)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_waits_for_no_disk_and_what_follows_a_snapshot_is_never_there_without_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(folder.path()).await;
+    append(&log, 5..7).await;
+    log.purge(entry(20).log_id).now_or_never().unwrap().unwrap();
+    append(&log, 21..22).await;
+    let last = append(&log, 22..23).await;
+    assert_eq!(indexes(&mut log).await, [21, 22]);
+    assert_eq!(log.limited_get_log_entries(3, 23).await.unwrap(), vec![]);
+    assert_eq!(after_a_crash(folder.path()).await, (0, vec![0, 1, 2, 3, 4]));
+    assert!(!last.is_finished());
+    disk.health.send_replace(Health::Working);
+    last.await.unwrap().unwrap();
+    assert_eq!(after_a_crash(folder.path()).await, (21, vec![21, 22]));
+    assert_eq!(*disk.writes.lock(), [2, 3], "all that waited shares one write");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_leaves_memory_while_the_disk_is_read_leaves_no_hole_and_takes_no_end_along() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(folder.path()).await;
+    append(&log, 5..9).await;
+    let mut other = log.clone();
+    *disk.meanwhile.lock() = Some(Box::new(move || other.purge(entry(6).log_id).now_or_never().unwrap().unwrap()));
+    assert_eq!(indexes(&mut log).await, [7, 8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn whoever_waits_behind_a_purge_that_fails_is_told() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut log, disk) = stalled(folder.path()).await;
+    log.purge(entry(2).log_id).now_or_never().unwrap().unwrap();
+    settle().await;
+    let behind = append(&log, 5..6).await;
+    disk.health.send_replace(Health::Broken);
+    let error = behind.await.unwrap().unwrap_err();
+    assert!(error.contains("the disk is broken"), "{error}");
+    assert!(append(&log, 6..7).await.await.unwrap().is_err());
+}

@@ -1,0 +1,195 @@
+//! One thing each that a member does, with nothing else broken meanwhile: it purges its log while its disk stalls, stands still,
+//! is cut off, has many writers, compacts by itself.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::error::Error;
+use kontiki_store::kv::Kv;
+use kontiki_store::{AutoCompaction, Options};
+use parking_lot::Mutex;
+
+use crate::lease_trials::{self, Cluster, Trial, demand, hold};
+
+const STALL_MS: u64 = 10_000;
+
+const TRIALS: [(&str, Trial); 7] = [
+    ("the leader purges while its disk stalls", a_leader_that_purges_while_its_disk_stalls_keeps_its_office),
+    ("the power goes before a purge is on the disk", a_member_whose_purges_were_lost_comes_back_with_everything),
+    ("a lone member stands still", a_member_that_stood_still_ends_no_lease_that_is_held),
+    ("a follower returns", a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off),
+    ("the leader is cut off", a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown),
+    ("many write", proposals_that_wait_share_syncs),
+    ("history goes by revisions", a_member_compacts_all_but_so_many_revisions),
+];
+
+/// Runs them all.
+pub fn all() -> ExitCode {
+    lease_trials::run("members", &TRIALS)
+}
+
+fn a_leader_that_purges_while_its_disk_stalls_keeps_its_office(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 3, short_log)?;
+    let (leader, terms) = (cluster.leader()?, cluster.terms());
+    let answers = purge_in_a_stall(&mut cluster, leader)?;
+    cluster.pass(STALL_MS + 1000);
+    let later = cluster.terms();
+    demand(later == terms, format_args!("there was an election: terms {terms:?} became {later:?}"))?;
+    all_have(&mut cluster, &answers)
+}
+
+fn a_member_whose_purges_were_lost_comes_back_with_everything(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 3, short_log)?;
+    let leader = cluster.leader()?;
+    let answers = purge_in_a_stall(&mut cluster, leader)?;
+    // Its state is far ahead of its log now.
+    cluster.restart(leader)?;
+    cluster.until("start", |cluster| cluster.members[leader].handle())?;
+    all_have(&mut cluster, &answers)?;
+    let more = write(&mut cluster, leader, 5, 10)?;
+    all_have(&mut cluster, &more)
+}
+
+fn short_log(options: &mut Options) {
+    (options.flush_entries, options.keep_entries) = (20, 10);
+}
+
+/// Stalls the disk of the leader, and writes until it has been told to purge entries that the disk never had.
+fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, String> {
+    let disk = cluster.members[leader].disk.clone();
+    *disk.stall_ms.lock() = STALL_MS;
+    let answers = write(cluster, leader, 100, 10)?;
+    *disk.stall_ms.lock() = 0;
+    cluster.pass(1000);
+    let begin = cluster.handle(leader)?.log_begin().map_err(|error| error.to_string())?;
+    demand(begin > 50, format_args!("the log still begins at {begin}; terms are {:?}", cluster.terms()))?;
+    Ok(answers)
+}
+
+/// To leases a member that applies while the state's disk stalls is one that stands still: who looks at them waits for it.
+fn a_member_that_stood_still_ends_no_lease_that_is_held(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 1, |_| {})?;
+    let (held, forsaken) = (cluster.grant(0, 3)?, cluster.grant(0, 3)?);
+    cluster.members[0].spawn(hold(cluster.handle(0)?, held, false));
+    cluster.pass(700);
+    cluster.members[0].spawn(tokio::time::advance(Duration::from_millis(STALL_MS)));
+    cluster.pass(4000);
+    demand(cluster.left(0, held)? > 0, "the lease that is held has ended")?;
+    demand(cluster.left(0, forsaken)? < 0, "a lease that nobody renews is still there")
+}
+
+fn a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off(root: &Path) -> Result<(), String> {
+    let unseats = |folder: &str, change: fn(&mut Options)| -> Result<bool, String> {
+        let mut cluster = Cluster::start(&root.join(folder), 3, change)?;
+        let leader = cluster.leader()?;
+        let term = cluster.terms()[leader];
+        cut_off(&cluster, (leader + 1) % 3);
+        cluster.pass(3000);
+        demand(cluster.terms()[leader] == term, "there was an election without it")?;
+        cluster.network.mend();
+        cluster.pass(2000);
+        let answers = write(&mut cluster, leader, 1, 1)?;
+        all_have(&mut cluster, &answers)?;
+        Ok(cluster.terms() != [term; 3])
+    };
+    demand(!unseats("with", |_| {})?, "there was an election")?;
+    demand(unseats("without", |options| options.pre_vote = false)?, "without pre-vote there was no election either")
+}
+
+fn a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 3, |_| {})?;
+    // The first is away for many leases of a leader, the second for longer than a request may take.
+    for (away_ms, wanted) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
+        let leader = cluster.leader()?;
+        cut_off(&cluster, leader);
+        let answers = write(&mut cluster, leader, 1, away_ms)?;
+        cluster.network.mend();
+        // A call that began while the link was cut is given up after five seconds.
+        cluster.pass(5000);
+        let told = answers.revisions.lock().clone();
+        demand(told == [wanted], format_args!("after {away_ms} ms the writer was told {told:?}"))?;
+    }
+    let revision = cluster.handle(0)?.revision();
+    demand(revision == 2, format_args!("one write has led to revision {revision}"))
+}
+
+fn proposals_that_wait_share_syncs(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 3, |_| {})?;
+    let leader = cluster.leader()?;
+    for member in &cluster.members {
+        *member.disk.stall_ms.lock() = 20;
+        member.disk.syncs.store(0, Ordering::SeqCst);
+    }
+    // No two come at the same time, and twenty while a disk syncs once.
+    let answers = write(&mut cluster, leader, 300, 1)?;
+    all_have(&mut cluster, &answers)?;
+    let syncs: Vec<u64> = cluster.members.iter().map(|member| member.disk.syncs.load(Ordering::SeqCst)).collect();
+    demand(syncs.iter().all(|syncs| (1..=30).contains(syncs)), format_args!("300 writes took {syncs:?} syncs"))
+}
+
+fn a_member_compacts_all_but_so_many_revisions(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 1, |options| options.auto_compaction = Some(AutoCompaction::Revision(10)))?;
+    for oldest in [21, 51] {
+        write(&mut cluster, 0, 30, 2)?;
+        demand(is_there(&mut cluster, oldest - 1)?, "history went before five minutes were over")?;
+        cluster.members[0].spawn(tokio::time::advance(Duration::from_secs(300)));
+        cluster.pass(100);
+        let there = [is_there(&mut cluster, oldest - 1)?, is_there(&mut cluster, oldest)?];
+        demand(there == [false, true], format_args!("of revision {oldest} and the one before it, these are there: {there:?}"))?;
+    }
+    Ok(())
+}
+
+/// Whether the first member reads at a revision, or says that it was compacted.
+fn is_there(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
+    let (handle, request) = (cluster.handle(0)?, pb::RangeRequest { key: "written".into(), revision, ..Default::default() });
+    let read = async move {
+        match handle.range(request).await {
+            Err(Error::Compacted) => Ok(0),
+            read => read.map(|found| found.count),
+        }
+    };
+    Ok(cluster.ask(0, read)? == 1)
+}
+
+fn cut_off(cluster: &Cluster, number: usize) {
+    for other in (0..cluster.members.len()).filter(|other| *other != number) {
+        cluster.network.set_cut(number, other, true);
+        cluster.network.set_cut(other, number, true);
+    }
+}
+
+/// What writers were told so far, and how many they are.
+struct Answers {
+    revisions: Arc<Mutex<Vec<Result<i64, Error>>>>,
+    writers: usize,
+}
+
+/// Lets writers come to a member with a pause after each; none waits for another.
+fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) -> Result<Answers, String> {
+    let answers = Answers { revisions: Arc::default(), writers };
+    for _ in 0..writers {
+        let (handle, revisions) = (cluster.handle(number)?, answers.revisions.clone());
+        cluster.members[number].spawn(async move {
+            let answer = handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
+            revisions.lock().push(answer.map(|put| put.header.unwrap_or_default().revision));
+        });
+        cluster.pass(pause_ms);
+    }
+    Ok(answers)
+}
+
+/// Each writer is told a revision of its own, and every member comes to the last of them.
+fn all_have(cluster: &mut Cluster, answers: &Answers) -> Result<(), String> {
+    cluster.until("answer to each writer", |_| (answers.revisions.lock().len() == answers.writers).then_some(()))?;
+    let told: Result<BTreeSet<i64>, Error> = answers.revisions.lock().iter().cloned().collect();
+    let told = told.map_err(|error| error.to_string())?;
+    demand(told.len() == answers.writers, "two writers were told the same revision")?;
+    let has_all = |cluster: &Cluster, number| cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == told.last());
+    cluster.until("agreement", |cluster| (0..cluster.members.len()).all(|number| has_all(cluster, number)).then_some(()))
+}
