@@ -43,6 +43,7 @@ simulation: setup
 	$(SIMULATION) --seeds 200
 	$(SIMULATION) --leases
 	$(SIMULATION) --members
+	$(SIMULATION) --known
 	$(SIMULATION) --mutations
 
 simulate: setup

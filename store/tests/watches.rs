@@ -17,6 +17,7 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 mod common;
@@ -33,8 +34,12 @@ struct Stream {
 impl Stream {
     /// With watches that have begun, named 0, 1 and so on.
     async fn of(member: &Running, watches: Vec<pb::WatchCreateRequest>) -> Self {
+        Self::over(alone::channel(member).await, watches).await
+    }
+
+    async fn over(channel: Channel, watches: Vec<pb::WatchCreateRequest>) -> Self {
         let (requests, receiver) = mpsc::channel(16);
-        let mut client = WatchClient::new(alone::channel(member).await);
+        let mut client = WatchClient::new(channel);
         let answers = client.watch(ReceiverStream::new(receiver)).await.unwrap().into_inner();
         let mut stream = Self { requests, answers };
         for watch in watches {
@@ -135,6 +140,54 @@ async fn a_quiet_watch_outlives_the_history_that_had_nothing_for_it() {
             return assert_eq!(revisions(&answer), [written]);
         }
         assert!(!answer.canceled && answer.header.as_ref().unwrap().revision < written, "{answer:?}");
+    }
+}
+
+/// Whether a stream is full, and events wait for its client.
+fn is_starved(member: &Handle) -> bool {
+    let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+    member.register_metrics(&mut registry);
+    prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+    text.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_pending_events_total ")).unwrap() != "0"
+}
+
+/// Aim: a watch whose client takes nothing while a compaction passes it leaves no event out: it hears all while memory has them,
+/// and is told of the compaction otherwise. Method: more is written than its stream holds, once less and once more than is
+/// kept in memory; one watch is over gRPC, one in the same process.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_starved_watch_that_a_compaction_passes_hears_all_or_is_told_so() {
+    const PUTS: i64 = 50;
+    for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
+        let folder = tempfile::tempdir().unwrap();
+        let member = alone::member(&folder).await;
+        let narrow =
+            Channel::from_shared(format!("http://{}", member.client_address())).unwrap().initial_stream_window_size(1 << 16);
+        let mut stream = Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
+        let mut near = member.watch(watch("key", "")).await.unwrap();
+        let (first, last) = (member.revision() + 1, member.revision() + PUTS);
+        for _ in 0..PUTS {
+            put(&member, "key", bytes).await;
+        }
+        within(async {
+            while !is_starved(&member) || near.capacity() > 0 {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+        member.compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
+        for is_near in [false, true] {
+            let (mut next, mut compacted) = (first, 0);
+            while next <= last && compacted == 0 {
+                let answer = if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
+                for revision in revisions(&answer) {
+                    assert_eq!(revision, next, "an event is left out");
+                    next += 1;
+                }
+                compacted = answer.compact_revision;
+                assert_eq!(answer.canceled, compacted > 0);
+            }
+            assert_eq!(compacted, if is_in_memory { 0 } else { last }, "before {next}");
+        }
     }
 }
 

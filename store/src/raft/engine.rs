@@ -106,6 +106,9 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         // reads from the past; and if its disk failed, it would give indexes out a second time that
         // the others hold already.
         enable_leader_restore: Some(fault::makes(Mistake::LeaderRestored)),
+        // A follower whose disk has lost what it acknowledged gets it again, as it would from the next leader. This one would
+        // otherwise go on counting it among those that have it, and send it for ever what does not fit its log.
+        allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.flush_entries),
         max_in_snapshot_log_to_keep: options.keep_entries,
         replication_lag_threshold: options.keep_entries,

@@ -88,6 +88,11 @@ impl Disk {
         inner.seen = inner.durable.clone();
     }
 
+    /// The index of the last entry that no power cut takes.
+    pub fn last_synced(&self) -> u64 {
+        self.inner.lock().durable.entries.last_key_value().map_or(0, |(index, _)| *index)
+    }
+
     /// A bit of what is stored is no longer what it was; which, follows from the number. Mostly in one of the newest entries,
     /// which a start reads again.
     pub fn flip(&self, number: u64) {

@@ -49,7 +49,7 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
         }
         let until = now + random.random_range(20..1500);
         let one = random.random_range(0..members);
-        let other = (one + random.random_range(1..members)) % members;
+        let other = (one + random.random_range(1..members.max(2))) % members;
         match random.random_range(0..16) {
             14..=15 => hold_back(random, members, one, now, &mut schedule),
             0..=2 => schedule.extend([(now, Fault::PowerCut(one)), (until, Fault::Start(one))]),

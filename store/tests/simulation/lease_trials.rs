@@ -1,8 +1,6 @@
 //! What no seed draws, because it takes too long: leases while disks stall for ten seconds, while the time of day jumps, and from
 //! one leader to the next after their time was noted. Nothing else breaks meanwhile.
 
-use std::fmt::Display;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -12,24 +10,16 @@ use std::time::Duration;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options};
-use parking_lot::Mutex;
 
-use crate::disk::{Disk, Speed};
-use crate::member::Member;
-use crate::network::{Latency, Network, host};
-use crate::trace::Trace;
-use crate::{clock, entropy, runner};
+use crate::clock;
+use crate::cluster::Cluster;
+use crate::disk::Disk;
+use crate::trial::{self, Trial, demand};
 
-const SEED: u64 = 1;
-/// What is waited for has to come within so many steps.
-const STEPS_MAX: u64 = 30_000;
 const STALL_MS: u64 = 10_000;
 /// Seconds of the leases that are held.
 const TTL: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
-
-/// It gets a folder, and says what does not hold.
-pub type Trial = fn(&Path) -> Result<(), String>;
 
 const TRIALS: [(&str, Trial); 6] = [
     ("the leader's disk stalls", a_leader_whose_disk_stalls_keeps_its_office_and_the_leases),
@@ -42,25 +32,7 @@ const TRIALS: [(&str, Trial); 6] = [
 
 /// Runs them all.
 pub fn all() -> ExitCode {
-    run("leases", &TRIALS)
-}
-
-/// Runs the trials of a subject.
-pub fn run(subject: &str, trials: &[(&str, Trial)]) -> ExitCode {
-    entropy::begin(SEED);
-    let mut code = ExitCode::SUCCESS;
-    for (name, trial) in trials {
-        let root = runner::folder();
-        match trial(&root) {
-            Ok(()) => println!("{subject}, {name}: holds"),
-            Err(error) => {
-                println!("{subject}, {name}: fails: {error}");
-                code = ExitCode::FAILURE;
-            }
-        }
-        drop(std::fs::remove_dir_all(&root));
-    }
-    code
+    trial::run("leases", &TRIALS)
 }
 
 fn a_leader_whose_disk_stalls_keeps_its_office_and_the_leases(root: &Path) -> Result<(), String> {
@@ -158,10 +130,6 @@ fn the_next_leader_goes_on_with_the_time_that_was_noted(root: &Path) -> Result<(
     demand((before..=720).contains(&left), format_args!("{before} seconds were left under one leader, {left} under the next"))
 }
 
-pub fn demand(holds: bool, otherwise: impl Display) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(otherwise.to_string()) }
-}
-
 /// Renews a lease until that fails once. Whoever needs a leader, as etcd's client does, is not served by a member
 /// that knows of none.
 pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
@@ -181,104 +149,5 @@ async fn write(handle: Handle, pause: Duration, written: Arc<AtomicU64>) {
         let answer = handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
         written.fetch_add(u64::from(answer.is_ok()), Ordering::SeqCst);
         tokio::time::sleep(pause).await;
-    }
-}
-
-/// Members with fast disks on a fast network.
-pub struct Cluster {
-    trace: Arc<Trace>,
-    pub network: Arc<Network>,
-    pub members: Vec<Member>,
-    options: Vec<Options>,
-}
-
-impl Cluster {
-    /// Starts so many, and lets them settle.
-    pub fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
-        clock::set(0);
-        let trace = Arc::new(Trace::default());
-        let network = Network::new(SEED, Latency { least_ms: 1, spread_ms: 0 }, trace.clone());
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        let (mut members, mut all_options) = (vec![], vec![]);
-        for number in 0..many {
-            let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
-            options.initial_cluster = (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
-            options.rocksdb_bytes = 1 << 20;
-            change(&mut options);
-            all_options.push(options.clone());
-            let mut member = Member::new(number, Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)), root);
-            member.start(options, &network, trace.clone(), drop).map_err(|error| error.to_string())?;
-            members.push(member);
-        }
-        let mut cluster = Self { trace, network, members, options: all_options };
-        cluster.leader()?;
-        cluster.pass(1000);
-        Ok(cluster)
-    }
-
-    /// Cuts the power of a member, and starts it again.
-    pub fn restart(&mut self, number: usize) -> Result<(), String> {
-        let (member, options) = (&mut self.members[number], self.options[number].clone());
-        let restarted =
-            member.power_cut(&self.network).and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
-        restarted.map_err(|error| error.to_string())
-    }
-
-    pub fn pass(&mut self, milliseconds: u64) {
-        for _ in 0..milliseconds {
-            clock::set(self.trace.tick());
-            self.network.deliver();
-            self.members.iter_mut().for_each(Member::step);
-        }
-    }
-
-    pub fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
-        for _ in 0..STEPS_MAX {
-            if let Some(found) = found(self) {
-                return Ok(found);
-            }
-            self.pass(1);
-        }
-        Err(format!("no {what} in {STEPS_MAX} ms"))
-    }
-
-    /// The member that leads, once one does.
-    pub fn leader(&mut self) -> Result<usize, String> {
-        let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
-        self.until("leader", |cluster| cluster.members.iter().position(|member| member.handle().is_some_and(leads)))
-    }
-
-    pub fn terms(&self) -> Vec<u64> {
-        self.members.iter().filter_map(Member::handle).map(|handle| handle.leadership().borrow().term).collect()
-    }
-
-    pub fn handle(&self, number: usize) -> Result<Handle, String> {
-        self.members[number].handle().ok_or_else(|| format!("member {number} does not run"))
-    }
-
-    /// Lets time pass until a member has answered.
-    pub fn ask<E: Display>(
-        &mut self,
-        number: usize,
-        question: impl Future<Output = Result<i64, E>> + Send + 'static,
-    ) -> Result<i64, String> {
-        let told: Arc<Mutex<Option<Result<i64, String>>>> = Arc::default();
-        let slot = told.clone();
-        self.members[number].spawn(async move {
-            let answer = question.await.map_err(|error| error.to_string());
-            *slot.lock() = Some(answer);
-        });
-        self.until("answer", |_| told.lock().take())?
-    }
-
-    pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
-        let (handle, request) = (self.handle(number)?, pb::LeaseGrantRequest { id: 0, ttl });
-        self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
-    }
-
-    /// Seconds that a lease has left; less than none if it is gone.
-    pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
-        let (handle, request) = (self.handle(number)?, pb::LeaseTimeToLiveRequest { id, keys: false });
-        self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })
     }
 }

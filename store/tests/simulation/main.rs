@@ -4,15 +4,18 @@
 //! `simulation --seed K` runs one, and `--trace` prints everything that happened in it;
 //! `simulation --leases` tries leases under long stalls, jumps of the time of day and a change of leader;
 //! `simulation --members` tries what members do when they purge in a stall, stand still, are cut off, or have many writers;
+//! `simulation --known` sets up the situations in which openraft and etcd went wrong;
 //! `simulation --mutations` makes mistakes on purpose, and each must be found.
 
 mod check;
 mod clock;
+mod cluster;
 mod disk;
 mod entropy;
 mod faults;
 mod forgery;
 mod history;
+mod known;
 mod lease_trials;
 mod leases;
 mod made_up;
@@ -24,6 +27,7 @@ mod past;
 mod reconfiguration;
 mod runner;
 mod trace;
+mod trial;
 mod workload;
 mod world;
 
@@ -41,6 +45,7 @@ fn main() -> ExitCode {
         Some(seed) => runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace")),
         None if has("--leases") => lease_trials::all(),
         None if has("--members") => member_trials::all(),
+        None if has("--known") => known::all(),
         None if has("--mutations") => runner::mutations(),
         None => runner::many(number("--seeds").unwrap_or(200)),
     }

@@ -110,6 +110,11 @@ impl Member {
         self.damaged && (self.refused().is_some_and(|why| why.contains("damaged")) || self.handle().is_some_and(failed))
     }
 
+    /// Where its files are, or where its next start finds them.
+    pub fn data_dir(&self) -> PathBuf {
+        self.folder(self.run)
+    }
+
     fn folder(&self, run: u64) -> PathBuf {
         self.root.join(run.to_string())
     }

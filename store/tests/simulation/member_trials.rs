@@ -14,7 +14,9 @@ use kontiki_store::kv::Kv;
 use kontiki_store::{AutoCompaction, Options};
 use parking_lot::Mutex;
 
-use crate::lease_trials::{self, Cluster, Trial, demand, hold};
+use crate::cluster::Cluster;
+use crate::lease_trials::hold;
+use crate::trial::{self, Trial, demand};
 
 const STALL_MS: u64 = 10_000;
 
@@ -30,7 +32,7 @@ const TRIALS: [(&str, Trial); 7] = [
 
 /// Runs them all.
 pub fn all() -> ExitCode {
-    lease_trials::run("members", &TRIALS)
+    trial::run("members", &TRIALS)
 }
 
 fn a_leader_that_purges_while_its_disk_stalls_keeps_its_office(root: &Path) -> Result<(), String> {
@@ -48,7 +50,7 @@ fn a_member_whose_purges_were_lost_comes_back_with_everything(root: &Path) -> Re
     let leader = cluster.leader()?;
     let answers = purge_in_a_stall(&mut cluster, leader)?;
     // Its state is far ahead of its log now.
-    cluster.restart(leader)?;
+    cluster.power_cycle(leader)?;
     cluster.until("start", |cluster| cluster.members[leader].handle())?;
     all_have(&mut cluster, &answers)?;
     let more = write(&mut cluster, leader, 5, 10)?;

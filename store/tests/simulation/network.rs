@@ -105,6 +105,25 @@ impl Network {
         }
     }
 
+    /// Streams of a link that have bytes under way bring them so much later, piece by piece; all others overtake them.
+    pub fn delay(&self, from: usize, to: usize, by_ms: u64) {
+        for pipe in self.busy(from, to) {
+            pipe.flow.lock().flying.iter_mut().zip(self.trace.now_ms() + by_ms..).for_each(|((due, _), later)| *due = later);
+        }
+    }
+
+    /// How many streams of a link have bytes under way that take longer than they should, and that somebody waits for.
+    pub fn late(&self, from: usize, to: usize) -> usize {
+        let usual = self.trace.now_ms() + self.latency.least_ms + self.latency.spread_ms;
+        let is_late = |flow: &Flow| !flow.abandoned && flow.flying.front().is_some_and(|(due, _)| *due > usual);
+        self.busy(from, to).iter().filter(|pipe| is_late(&pipe.flow.lock())).count()
+    }
+
+    fn busy(&self, from: usize, to: usize) -> Vec<Arc<Pipe>> {
+        let has_bytes = |pipe: &Pipe| matches!(pipe.flow.lock().flying.front(), Some((_, Parcel::Bytes(_))));
+        self.inner.lock().pipes.values().filter(|pipe| (pipe.from, pipe.to) == (from, to) && has_bytes(pipe)).cloned().collect()
+    }
+
     /// Carries what is due.
     pub fn deliver(&self) {
         let now = self.trace.now_ms();

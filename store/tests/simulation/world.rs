@@ -55,8 +55,12 @@ struct Plan {
 }
 
 impl Plan {
-    fn draw(random: &mut StdRng) -> Self {
-        let members = 3;
+    fn draw(seed: u64, random: &mut StdRng) -> Self {
+        let members = match seed % 20 {
+            7 => 1,
+            17 => 5,
+            _ => 3,
+        };
         let clocks = random.random_bool(0.3);
         let mut plan = Self {
             members,
@@ -76,6 +80,10 @@ impl Plan {
             compacts: random.random_bool(0.5),
             grows: false,
         };
+        if members == 1 {
+            // Nobody else has what a turned bit takes, and nobody can leave.
+            return plan;
+        }
         if random.random_bool(0.25) {
             faults::draw_flip(random, members, FAULTS_MS, &mut plan.schedule);
         } else if random.random_bool(0.3) {
@@ -131,7 +139,7 @@ pub fn run(seed: u64, mistake: Option<Made>, root: &Path) -> Report {
 impl World {
     fn new(seed: u64, root: &Path) -> Self {
         let mut random = generator(seed, 0);
-        let plan = Plan::draw(&mut random);
+        let plan = Plan::draw(seed, &mut random);
         clock::set(0);
         let trace = Arc::new(Trace::default());
         trace.note(format_args!("{plan:?}"));
@@ -359,7 +367,7 @@ impl World {
         for _ in 0..10 {
             self.step()?;
         }
-        Ok(asked.iter().map(|told| told.lock().clone()).collect())
+        Ok(asked.iter().map(|told| *told.lock()).collect())
     }
 }
 

@@ -1,0 +1,130 @@
+//! A cluster that a trial drives step by step: nothing happens to it by chance.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::kv::Kv;
+use kontiki_store::{Handle, Options};
+use parking_lot::Mutex;
+
+use crate::disk::{Disk, Speed};
+use crate::member::Member;
+use crate::network::{Latency, Network, host};
+use crate::trace::Trace;
+use crate::trial::SEED;
+use crate::{clock, entropy};
+
+/// What is waited for has to come within so many steps.
+const STEPS_MAX: u64 = 30_000;
+
+/// Those of one member among so many.
+pub fn options(number: usize, many: usize, change: fn(&mut Options)) -> Options {
+    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
+    let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
+    options.initial_cluster = (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
+    options.rocksdb_bytes = 1 << 20;
+    change(&mut options);
+    options
+}
+
+/// Members with fast disks on a fast network.
+pub struct Cluster {
+    pub trace: Arc<Trace>,
+    pub network: Arc<Network>,
+    pub members: Vec<Member>,
+    options: Vec<Options>,
+}
+
+impl Cluster {
+    /// Starts so many, and lets them settle.
+    pub fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
+        clock::set(0);
+        let trace = Arc::new(Trace::default());
+        let network = Network::new(SEED, Latency { least_ms: 1, spread_ms: 0 }, trace.clone());
+        let (mut members, mut all_options) = (vec![], vec![]);
+        for number in 0..many {
+            let options = options(number, many, change);
+            all_options.push(options.clone());
+            let mut member = Member::new(number, Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)), root);
+            member.start(options, &network, trace.clone(), drop).map_err(|error| error.to_string())?;
+            members.push(member);
+        }
+        let mut cluster = Self { trace, network, members, options: all_options };
+        cluster.leader()?;
+        cluster.pass(1000);
+        Ok(cluster)
+    }
+
+    /// Cuts the power of a member, and starts it again.
+    pub fn power_cycle(&mut self, number: usize) -> Result<(), String> {
+        let (member, options) = (&mut self.members[number], self.options[number].clone());
+        let restarted =
+            member.power_cut(&self.network).and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
+        restarted.map_err(|error| error.to_string())
+    }
+
+    /// Lets time pass.
+    pub fn pass(&mut self, milliseconds: u64) {
+        for _ in 0..milliseconds {
+            clock::set(self.trace.tick());
+            self.network.deliver();
+            self.members.iter_mut().for_each(Member::step);
+        }
+    }
+
+    /// Lets time pass until something is found.
+    pub fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
+        for _ in 0..STEPS_MAX {
+            if let Some(found) = found(self) {
+                return Ok(found);
+            }
+            self.pass(1);
+        }
+        Err(format!("no {what} in {STEPS_MAX} ms"))
+    }
+
+    /// The member that leads, once one does.
+    pub fn leader(&mut self) -> Result<usize, String> {
+        let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
+        self.until("leader", |cluster| cluster.members.iter().position(|member| member.handle().is_some_and(leads)))
+    }
+
+    /// Of the members that run.
+    pub fn terms(&self) -> Vec<u64> {
+        self.members.iter().filter_map(Member::handle).map(|handle| handle.leadership().borrow().term).collect()
+    }
+
+    /// The way to a member that runs.
+    pub fn handle(&self, number: usize) -> Result<Handle, String> {
+        self.members[number].handle().ok_or_else(|| format!("member {number} does not run"))
+    }
+
+    /// Lets time pass until a member has answered.
+    pub fn ask<E: Display>(
+        &mut self,
+        number: usize,
+        question: impl Future<Output = Result<i64, E>> + Send + 'static,
+    ) -> Result<i64, String> {
+        let told: Arc<Mutex<Option<Result<i64, String>>>> = Arc::default();
+        let slot = told.clone();
+        self.members[number].spawn(async move {
+            let answer = question.await.map_err(|error| error.to_string());
+            *slot.lock() = Some(answer);
+        });
+        self.until("answer", |_| told.lock().take())?
+    }
+
+    pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
+        let (handle, request) = (self.handle(number)?, pb::LeaseGrantRequest { id: 0, ttl });
+        self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
+    }
+
+    /// Seconds that a lease has left; less than none if it is gone.
+    pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
+        let (handle, request) = (self.handle(number)?, pb::LeaseTimeToLiveRequest { id, keys: false });
+        self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })
+    }
+}

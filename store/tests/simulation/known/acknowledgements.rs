@@ -1,0 +1,84 @@
+//! Acknowledgements that a leader must not take for a quorum.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use anyhow::{Context, Result, ensure};
+
+use super::steps::patient;
+use crate::cluster::Cluster;
+
+/// Enough for everything that nothing holds up.
+const SETTLE_MS: u64 = 20;
+/// How long a disk or a stream is held up.
+const HELD_MS: u64 = 1000;
+
+/// The leader's disk has one entry, a follower overtakes it with a second, and then a third voter gets both. A leader that keeps
+/// its voters in the order in which they first came ahead counts itself among those that have the second.
+pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third(root: &Path) -> Result<()> {
+    let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, patient)?;
+    let before = cluster.synced(leader);
+    let ahead = |cluster: &Cluster| voters.map(|voter| cluster.synced(voter) - before);
+    for voter in [third, fourth, fifth] {
+        cluster.network.set_cut(leader, voter, true);
+    }
+    let first = cluster.begin_put(leader, "first")?;
+    cluster.pass(SETTLE_MS);
+    *cluster.members[leader].disk.stall_ms.lock() = HELD_MS;
+    let second = cluster.begin_put(leader, "second")?;
+    cluster.pass(SETTLE_MS);
+    ensure!(ahead(&cluster) == [1, 2, 0, 0, 0], "nobody has overtaken the leader: {:?}", ahead(&cluster));
+    ensure!(first.take().is_none(), "a write is answered before a third voter has anything");
+
+    cluster.network.set_cut(leader, third, false);
+    cluster.pass(SETTLE_MS);
+    ensure!(ahead(&cluster) == [1, 2, 2, 0, 0], "the third voter has not followed: {:?}", ahead(&cluster));
+    first.take().context("what three disks have is not answered")??;
+    ensure!(second.take().is_none(), "a write is answered that two disks of five have");
+
+    cluster.network.set_cut(leader, fourth, false);
+    cluster.pass(SETTLE_MS);
+    second.take().context("what three followers have is not answered")??;
+    *cluster.members[leader].disk.stall_ms.lock() = 0;
+    cluster.network.mend();
+    cluster.agree()
+}
+
+/// A follower whose disk lies acknowledges an entry and loses it with its power. It is back, and has told the leader in answer to
+/// a heartbeat that it lacks what it once had, when that acknowledgement arrives. The third member is off.
+pub fn what_a_follower_acknowledged_before_its_log_went_back_counts_for_nothing(root: &Path) -> Result<()> {
+    let (mut cluster, [leader, follower, third]) = Cluster::led(root, patient)?;
+    let (disk, terms) = (cluster.members[follower].disk.clone(), cluster.terms());
+    cluster.stop(third)?;
+    disk.lies.store(true, Ordering::SeqCst);
+    cluster.write(leader, "counted", 20)?;
+    let counted = cluster.synced(leader);
+    cluster.pass(SETTLE_MS);
+
+    cluster.network.set_cut(follower, leader, true);
+    let write = cluster.begin_put(leader, "stale")?;
+    cluster.pass(5);
+    cluster.stop(follower)?;
+    ensure!(cluster.synced(follower) < counted, "the follower's log has not gone back");
+    cluster.network.delay(follower, leader, HELD_MS);
+    cluster.network.mend();
+    disk.lies.store(false, Ordering::SeqCst);
+    let back = cluster.trace.now_ms();
+    cluster.restart(follower, patient)?;
+    // What it is sent anew cannot be the reason for an answer.
+    *disk.stall_ms.lock() = 2 * HELD_MS;
+    cluster.pass(back + HELD_MS - SETTLE_MS - cluster.trace.now_ms());
+    ensure!(cluster.network.late(follower, leader) == 1, "the leader does not wait for the acknowledgement");
+
+    cluster.pass(HELD_MS / 2);
+    ensure!(cluster.network.late(follower, leader) == 0, "the acknowledgement has not arrived");
+    ensure!(write.take().is_none(), "a write is answered that one disk of three has");
+
+    *disk.stall_ms.lock() = 0;
+    cluster.wait("answer", |_| write.take())?.context("the follower is not given again what it has lost")?;
+    ensure!(cluster.synced(follower) > counted, "the write is answered before the follower has it");
+    cluster.restart(third, patient)?;
+    cluster.agree()?;
+    ensure!(cluster.terms() == terms, "it took another leader");
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! A lone member loses its power at the worst moment.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::kv::Kv;
+
+use super::steps::open_state;
+use crate::cluster::Cluster;
+
+/// How long a sync takes.
+const SYNC_MS: u64 = 8;
+/// Into how many parts the end of a flush is divided.
+const PARTS: u64 = 8;
+
+/// The power goes at each millisecond from a request until after its answer. Whatever a client could see by then stays.
+pub fn a_lone_member_keeps_what_it_has_told_whenever_its_power_goes(root: &Path) -> Result<()> {
+    let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
+    let (mut lost, mut answered) = (0, 0);
+    for moment in 1..SYNC_MS + 4 {
+        *cluster.members[lone].disk.stall_ms.lock() = SYNC_MS;
+        let before = cluster.at(lone)?.revision();
+        let write = cluster.begin_put(lone, "key")?;
+        cluster.pass(moment);
+        let is_answered = write.take().transpose()?.is_some();
+        let told = cluster.at(lone)?.revision().max(before + i64::from(is_answered));
+        cluster.stop(lone)?;
+        cluster.restart(lone, |_| {})?;
+        let (after, _) = cluster.contents(lone)?;
+        ensure!(after >= told, "revision {told} was told {moment} ms after a write, and {after} is left");
+        lost += u32::from(after == before);
+        answered += u32::from(is_answered);
+    }
+    ensure!(lost > 0 && answered > 0, "the cuts are not on both sides of the sync: {lost} lost, {answered} answered");
+    Ok(())
+}
+
+/// Defragmentation puts on the disk what only the log had so far. Its new tables count once RocksDB's list of tables names them:
+/// the crash leaves none, a part or all of what is added to that list.
+pub fn a_crash_within_defragmentation_applies_nothing_twice_and_loses_nothing(root: &Path) -> Result<()> {
+    let mut found = BTreeSet::new();
+    for part in 0..=PARTS {
+        let (mut cluster, [lone]) = Cluster::led(&root.join(part.to_string()), |_| {})?;
+        let defragment = |cluster: &mut Cluster| -> Result<u64> {
+            cluster.call(lone, |handle| async move { handle.defragment().await })??;
+            Ok(std::fs::metadata(list_of_tables(&cluster.members[lone].data_dir())?)?.len())
+        };
+        cluster.write(lone, "key", 3)?;
+        let begin = defragment(&mut cluster)?;
+        cluster.write(lone, "key", 3)?;
+        cluster
+            .call(lone, |handle| async move { handle.compact(pb::CompactionRequest { revision: 6, physical: false }).await })??;
+        let before = cluster.contents(lone)?;
+        let end = defragment(&mut cluster)?;
+
+        cluster.stop(lone)?;
+        let data_dir = cluster.members[lone].data_dir();
+        std::fs::File::options().write(true).open(list_of_tables(&data_dir)?)?.set_len(begin + (end - begin) * part / PARTS)?;
+        found.insert(open_state(&data_dir)?.current_revision());
+        cluster.restart(lone, |_| {})?;
+        let after = cluster.contents(lone)?;
+        ensure!(after == before, "revision and hash {before:?} are {after:?} after {part} parts of {PARTS}");
+    }
+    ensure!(found == BTreeSet::from([4, 7]), "the crashes have left states at {found:?}, not before and after the flush");
+    Ok(())
+}
+
+fn list_of_tables(data_dir: &Path) -> Result<PathBuf> {
+    let named = |folder: PathBuf| -> Result<PathBuf> {
+        let name = std::fs::read_to_string(folder.join("CURRENT")).context("nothing is named")?;
+        Ok(folder.join(name.trim()))
+    };
+    named(named(data_dir.join("state"))?)
+}

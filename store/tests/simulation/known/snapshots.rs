@@ -1,0 +1,155 @@
+//! Snapshots that contradict what a member has committed, and one that changes who may do what.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use futures::FutureExt;
+use kontiki_proto::kontiki::store::v1::{self as wire_pb, auth_change::Change, peer_client::PeerClient};
+use kontiki_proto::{authpb, etcdserverpb as pb};
+use kontiki_store::Options;
+use kontiki_store::auth::{Caller, ROOT};
+use kontiki_store::error::Error;
+use kontiki_store::kv::Kv;
+use kontiki_store::raft::snapshot::Outgoing;
+use kontiki_store::raft::types::{Batch, Entry, LeaderId, LogId, Payload, Vote};
+use kontiki_store::state::store::State;
+use kontiki_store::tls::Connector;
+use prost::Message;
+
+use crate::trial::PANICS;
+use super::steps::{open_state, patient, put};
+use crate::cluster::Cluster;
+use crate::network::{Way, host};
+
+const USER: &str = "user";
+
+/// The place of a member's last entry, as a leader of the next term would have filled it.
+fn contradiction(cluster: &Cluster, number: usize) -> LogId {
+    LogId { leader_id: LeaderId { term: cluster.terms()[number] + 1, node_id: 1 }, index: cluster.synced(number) }
+}
+
+/// Gives the state in a data directory a write that the cluster has never seen.
+fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
+    let operation = Some(wire_pb::proposal::Operation::Put(put("forged")));
+    let batch = wire_pb::Batch { proposals: vec![wire_pb::Proposal { operation, ..Default::default() }] };
+    let state = open_state(data_dir)?;
+    state.apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.encode_to_vec().into())) }])?;
+    state.flush()?;
+    Ok(state)
+}
+
+/// The snapshot is later by its term and ends at the very index that the follower has committed.
+pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothing(root: &Path) -> Result<()> {
+    let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
+    cluster.write(leader, "key", 3)?;
+    let (revision, _) = cluster.contents(follower)?;
+    let log_id = contradiction(&cluster, follower);
+    let applied = cluster.call(follower, |handle| async move { handle.status().await })??.raft_applied_index;
+    ensure!(applied == log_id.index, "the follower has applied {applied} of {}", log_id.index);
+
+    let vote = Vote { leader_id: log_id.leader_id, committed: true };
+    let mut outgoing = Outgoing::new(&forge(&root.join("forged"), log_id)?, Some(&vote))?;
+    let parts = std::iter::from_fn(|| outgoing.part().transpose()).collect::<Result<Vec<_>, _>>()?;
+    let connector = Connector::over(Arc::new(Way { network: cluster.network.clone(), member: leader }));
+    let answer = cluster.call(leader, |_| async move {
+        let mut peer = PeerClient::new(connector.channel(&format!("http://{}:1", host(follower))));
+        peer.snapshot(futures::stream::iter(parts)).await
+    })?;
+    ensure!(answer.is_err(), "the snapshot is taken");
+    let handle = cluster.at(follower)?;
+    cluster.wait("end of the follower", |_| handle.failed().now_or_never())?;
+    let said = std::mem::take(&mut *PANICS.lock());
+    ensure!(matches!(&said[..], [why] if why.contains("contradicts locally committed")), "it ends for another reason: {said:?}");
+    ensure!(handle.revision() == revision, "its state is replaced");
+    drop(handle);
+
+    cluster.write(leader, "key", 1)?;
+    cluster.stop(follower)?;
+    cluster.restart(follower, patient)?;
+    cluster.agree()
+}
+
+/// What such a snapshot would leave if it were installed just before a crash.
+pub fn a_member_whose_state_contradicts_its_last_entry_does_not_start(root: &Path) -> Result<()> {
+    let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
+    cluster.write(leader, "key", 3)?;
+    cluster.agree()?;
+    let log_id = contradiction(&cluster, follower);
+    cluster.stop(follower)?;
+    forge(&cluster.members[follower].data_dir(), log_id)?;
+    let started = cluster.restart(follower, patient);
+    ensure!(started.as_ref().is_err_and(|why| why.to_string().contains("not at a greater index")), "its start: {started:?}");
+    Ok(())
+}
+
+/// While a follower hears nothing, a user loses one role and gets another. Every member decides for itself whether a write is
+/// allowed: one that went by the old role would differ from then on.
+pub fn a_member_decides_by_the_users_and_roles_that_a_snapshot_brings(root: &Path) -> Result<()> {
+    let forgetful = |options: &mut Options| {
+        patient(options);
+        (options.flush_entries, options.keep_entries) = (10, 0);
+    };
+    let (mut cluster, [leader, follower, _]) = Cluster::led(root, forgetful)?;
+    let add = |name: &str| Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() });
+    change(&mut cluster, leader, [add(ROOT), grant(ROOT, ROOT), add(USER), Change::Enable(pb::AuthEnableRequest {})])?;
+    change(&mut cluster, leader, role("old"))?;
+    ensure!(may(&mut cluster, follower, "old")? == [true; 2], "the first role allows nothing");
+
+    // Nothing that is sent meanwhile waits for it on a stream.
+    cluster.network.reset(leader, follower);
+    cluster.pass(1);
+    cluster.network.set_cut(leader, follower, true);
+    let last = cluster.synced(follower);
+    let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: USER.into(), role: "old".into() });
+    change(&mut cluster, leader, role("new").into_iter().chain([revoke]))?;
+    let changed = cluster.synced(leader);
+    cluster.write(leader, "key", 20)?;
+    let handle = cluster.at(leader)?;
+    cluster.wait("purge of the changes", |_| handle.log_begin().ok().filter(|begin| *begin > changed))?;
+    ensure!(cluster.synced(follower) == last, "the follower has heard of the changes");
+    cluster.network.mend();
+    cluster.wait("snapshot", |cluster| cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision()))?;
+
+    for number in [follower, leader] {
+        ensure!(may(&mut cluster, number, "old")? == [false; 2], "member {number} goes by the role that was taken");
+        ensure!(may(&mut cluster, number, "new")? == [true; 2], "member {number} does not go by the role that was given");
+    }
+    cluster.agree()
+}
+
+fn grant(user: &str, role: &str) -> Change {
+    Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
+}
+
+/// Gives the user a new role, which allows the key of its name.
+fn role(name: &'static str) -> [Change; 3] {
+    let perm_type = authpb::permission::Type::Readwrite as i32;
+    let perm = Some(authpb::Permission { perm_type, key: name.into(), ..Default::default() });
+    [
+        Change::RoleAdd(pb::AuthRoleAddRequest { name: name.into() }),
+        Change::RoleGrant(pb::AuthRoleGrantPermissionRequest { name: name.into(), perm }),
+        grant(USER, name),
+    ]
+}
+
+fn change(cluster: &mut Cluster, number: usize, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+    for change in changes {
+        cluster.call(number, |handle| async move { handle.auth_change(change).await })??;
+    }
+    Ok(())
+}
+
+/// Whether a member lets the user read a key, and write it.
+fn may(cluster: &mut Cluster, number: usize, key: &'static str) -> Result<[bool; 2]> {
+    let allowed = |answer: Result<(), Error>| match answer {
+        Err(Error::PermissionDenied) => Ok(false),
+        answer => answer.map(|()| true),
+    };
+    let (read, written) = cluster.call(number, |handle| async move {
+        let user = handle.on_behalf_of(Caller::User { name: USER.into(), revision: None });
+        let read = user.range(pb::RangeRequest { key: key.into(), ..Default::default() }).await;
+        (read.map(drop), user.put(put(key)).await.map(drop))
+    })?;
+    Ok([allowed(read)?, allowed(written)?])
+}

@@ -1,0 +1,134 @@
+//! What these trials do to a cluster, and what they look at.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use futures::FutureExt;
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::error::Error;
+use kontiki_store::kv::Kv;
+use kontiki_store::state::rocks::Budget;
+use kontiki_store::state::store::{Identity, State};
+use kontiki_store::{Handle, Options};
+use parking_lot::Mutex;
+
+use crate::cluster::{Cluster, options};
+
+/// An answer that may have come.
+pub struct Asked<T>(Arc<Mutex<Option<T>>>);
+
+impl<T> Asked<T> {
+    /// The answer, once.
+    pub fn take(&self) -> Option<T> {
+        self.0.lock().take()
+    }
+}
+
+/// Nobody is elected while a trial holds links or disks up.
+pub fn patient(options: &mut Options) {
+    options.election = (Duration::from_secs(3), Duration::from_secs(4));
+}
+
+/// A request to write a key.
+pub fn put(key: &'static str) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), ..Default::default() }
+}
+
+impl Cluster {
+    /// So many members, and their numbers from the leader on.
+    pub fn led<const MANY: usize>(root: &Path, change: fn(&mut Options)) -> Result<(Self, [usize; MANY])> {
+        let mut cluster = Self::start(root, MANY, change).map_err(anyhow::Error::msg)?;
+        let leader = cluster.leader().map_err(anyhow::Error::msg)?;
+        Ok((cluster, std::array::from_fn(|place| (leader + place) % MANY)))
+    }
+
+    /// The way to a member that runs.
+    pub fn at(&self, number: usize) -> Result<Handle> {
+        self.handle(number).map_err(anyhow::Error::msg)
+    }
+
+    /// Lets time pass until something is found.
+    pub fn wait<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T> {
+        self.until(what, found).map_err(anyhow::Error::msg)
+    }
+
+    /// Asks a member; no time passes.
+    pub fn begin<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
+        &self,
+        number: usize,
+        question: impl FnOnce(Handle) -> Answer,
+    ) -> Result<Asked<T>> {
+        let told = Arc::new(Mutex::new(None));
+        let slot = told.clone();
+        self.members[number].spawn(question(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
+        Ok(Asked(told))
+    }
+
+    /// Asks a member, and lets time pass until it has answered.
+    pub fn call<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
+        &mut self,
+        number: usize,
+        question: impl FnOnce(Handle) -> Answer,
+    ) -> Result<T> {
+        let asked = self.begin(number, question)?;
+        self.wait("answer", |_| asked.take())
+    }
+
+    /// Begins a write.
+    pub fn begin_put(&self, number: usize, key: &'static str) -> Result<Asked<Result<pb::PutResponse, Error>>> {
+        self.begin(number, |handle| async move { handle.put(put(key)).await })
+    }
+
+    /// Writes a key so often, each time as an entry of its own.
+    pub fn write(&mut self, number: usize, key: &'static str, times: usize) -> Result<()> {
+        for _ in 0..times {
+            self.call(number, |handle| async move { handle.put(put(key)).await })??;
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of a member.
+    pub fn stop(&mut self, number: usize) -> Result<()> {
+        Ok(self.members[number].power_cut(&self.network)?)
+    }
+
+    /// Starts a member again, and lets time pass until it runs or refuses to.
+    pub fn restart(&mut self, number: usize, change: fn(&mut Options)) -> Result<()> {
+        let options = options(number, self.members.len(), change);
+        self.members[number].start(options, &self.network, self.trace.clone(), drop)?;
+        self.wait("start", |cluster| {
+            let member = &cluster.members[number];
+            member.handle().map(|_| Ok(())).or_else(|| member.refused().map(|why| Err(anyhow!(why))))
+        })?
+    }
+
+    /// The index of the last entry that a power cut would leave a member.
+    pub fn synced(&self, number: usize) -> u64 {
+        self.members[number].disk.last_synced()
+    }
+
+    /// The revision of a member and the hash of all that it has, once it has caught up with what is committed.
+    pub fn contents(&mut self, number: usize) -> Result<(i64, u32)> {
+        let hashed = self.call(number, |handle| async move {
+            handle.ready().await?;
+            handle.read_index().await?;
+            handle.hash_kv(0).await
+        })??;
+        Ok((hashed.hash_revision, hashed.hash))
+    }
+
+    /// Demands that all members come to hold the same.
+    pub fn agree(&mut self) -> Result<()> {
+        let all = (0..self.members.len()).map(|number| self.contents(number)).collect::<Result<Vec<_>>>()?;
+        ensure!(all.iter().all(|contents| *contents == all[0]), "the members differ: {all:?}");
+        Ok(())
+    }
+}
+
+/// Opens the state in a data directory that no member uses.
+pub fn open_state(data_dir: &Path) -> Result<State> {
+    let identity = Identity { cluster_id: 1, member_id: 1 };
+    Ok(State::open(&data_dir.join("state"), identity, Arc::new(Budget::new(1 << 20)), Arc::default())?)
+}
