@@ -17,6 +17,7 @@ mod folder;
 pub mod gathering;
 pub mod kv;
 pub mod limits;
+pub mod log_version;
 pub mod memory;
 pub mod metrics;
 pub mod mvcc;
@@ -32,6 +33,7 @@ pub mod tls;
 pub mod watch;
 
 pub use backup::BackupError;
+pub use log_version::LogVersion;
 pub use place::{Address, Place};
 pub use remote::{DiscoveryError, Relay, Remote, RemoteError};
 pub use service::options::{AutoCompaction, ClusterState};

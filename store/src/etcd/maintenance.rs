@@ -72,7 +72,7 @@ impl pb::maintenance_server::Maintenance for Services {
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 
-    /// There is no older version of this store to which a cluster could go back.
+    /// This store serves no older version of etcd's API to which a cluster could go back.
     async fn downgrade(&self, request: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
         self.of(&request).await?.admin()?;
         let request = request.into_inner();

@@ -9,17 +9,22 @@ use pb::peer_server::Peer as PeerApi;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::engine::Engine;
-use super::snapshot::Incoming;
+use super::snapshot::{Incoming, ReceiveError};
 use super::traffic::MEMBER;
 use super::types::{Config, Peer, Raft, Snapshot};
 use super::wire::{self, Malformed};
 use crate::error::Error;
+use crate::log_version::{LogVersion, Versions};
 use crate::metrics::snapshots::Transfer;
 use crate::service::core::Core;
+use crate::state::database::StateError;
 use crate::state::rocks::Budget;
 
 /// How long a member that was removed still answers, as etcd's do.
 const LAST_ANSWERS: Duration = Duration::from_millis(100);
+
+/// How whoever wants to join is told that it is too old for the cluster. No other answer has this code.
+pub const TOO_OLD: tonic::Code = tonic::Code::Aborted;
 
 /// The service.
 pub struct PeerService {
@@ -103,7 +108,11 @@ impl PeerApi for PeerService {
         let metrics = &self.core.metrics.snapshots;
         let receiving = known.map(|member| metrics.receive(member));
         let mut parts = request.into_inner();
-        let failed = |error: super::snapshot::ReceiveError| {
+        let failed = |error: ReceiveError| {
+            if let ReceiveError::State(StateError::TooOld(why)) = &error {
+                tracing::error!("{why}");
+                self.core.state.failed().cancel();
+            }
             tracing::warn!(?error, "a snapshot is refused");
             Status::new(if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal }, error.to_string())
         };
@@ -138,9 +147,12 @@ impl PeerApi for PeerService {
         Ok(Response::new(self.core.lease_time_as_leader(request).await?))
     }
 
-    async fn members(&self, _request: Request<pb::MembersRequest>) -> Result<Response<pb::MembersResponse>, Status> {
+    async fn members(&self, request: Request<pb::MembersRequest>) -> Result<Response<pb::MembersResponse>, Status> {
         // A new member asks at once after it was added, perhaps elsewhere.
         crate::service::read_index::wait(&self.core).await?;
+        // Decided here, so that builds which know of no versions hear it too.
+        let joining = Versions::new(self.core.state.versions().cluster, LogVersion::of(request.into_inner().log_version));
+        joining.map_err(|why| Status::new(TOO_OLD, why.to_string()))?;
         let (_, membership) = self.core.state.applied();
         let members = membership.membership().nodes().map(|(id, peer)| wire::member(*id, peer)).collect();
         Ok(Response::new(pb::MembersResponse { cluster_id: self.core.cluster_id, members }))
@@ -177,5 +189,9 @@ impl PeerApi for PeerService {
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         Ok(Response::new(crate::service::corruption::hash(&self.core, request.into_inner().revision).await?))
+    }
+
+    async fn log_version(&self, _request: Request<pb::LogVersionRequest>) -> Result<Response<pb::LogVersionResponse>, Status> {
+        Ok(Response::new(pb::LogVersionResponse { version: self.core.options.log_version.number() }))
     }
 }

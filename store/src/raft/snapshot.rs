@@ -15,13 +15,11 @@ use super::wire;
 use crate::fail_points::{self, Moment};
 use crate::folder::Passing;
 use crate::limits::SNAPSHOT_PART_BYTES;
+use crate::log_version::{LogVersion, Versions};
 use crate::metrics::snapshots::Snapshots;
 use crate::state::database::{Database, StateError};
 use crate::state::rocks::Budget;
 use crate::state::store::State;
-
-/// The layout of the stream.
-const VERSION: u32 = 1;
 
 /// Where a snapshot is.
 pub enum SnapshotHandle {
@@ -34,7 +32,7 @@ pub enum SnapshotHandle {
 /// Why a snapshot could not be received.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// The sender speaks another version, or nonsense.
+    /// The sender speaks nonsense.
     #[error("the snapshot's stream is malformed: {0}")]
     Malformed(&'static str),
     /// A part arrived damaged.
@@ -77,7 +75,8 @@ impl Outgoing {
         outgoing.files.sort_unstable_by(|left, right| right.cmp(left));
         let (applied, membership) = state.applied();
         outgoing.header = Some(pb::SnapshotHeader {
-            version: VERSION,
+            // Read after the checkpoint, so never older than its files.
+            version: state.versions().cluster.number(),
             vote: vote.map(wire::vote),
             last_log_id: applied.as_ref().map(wire::log_id),
             membership: Some(wire::stored_membership(&membership)),
@@ -120,6 +119,8 @@ impl Outgoing {
 pub struct Incoming {
     folder: Passing,
     budget: Arc<Budget>,
+    /// The newest version of the log that this member knows.
+    own: LogVersion,
     vote: Option<Vote>,
     open: Option<(String, std::fs::File)>,
     complete: bool,
@@ -132,19 +133,20 @@ pub struct Incoming {
 impl Incoming {
     /// Into a new directory.
     pub fn new(state: &State, budget: Arc<Budget>, metrics: Snapshots) -> Result<Self, ReceiveError> {
-        let (folder, begin) = (state.incoming()?, Instant::now());
-        Ok(Self { folder, budget, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
+        let (folder, own, begin) = (state.incoming()?, state.versions().own, Instant::now());
+        Ok(Self { folder, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
     }
 
     /// Takes the next part. Blocks on the disk.
     pub fn part(&mut self, chunk: pb::SnapshotChunk) -> Result<(), ReceiveError> {
         match chunk.part.ok_or(ReceiveError::Malformed("empty part"))? {
-            Part::Header(header) if header.version == VERSION => {
+            Part::Header(header) => {
+                // Before any file: newer ones may look like damage, of which the sender would be told.
+                Versions::new(LogVersion::of(header.version), self.own).map_err(StateError::from)?;
                 let vote = wire::to_vote(header.vote.as_ref());
                 self.vote = Some(vote.map_err(|_| ReceiveError::Malformed("no vote"))?);
                 Ok(())
             }
-            Part::Header(_) => Err(ReceiveError::Malformed("unknown version")),
             Part::File(part) => self.file(part),
             Part::End(_) => {
                 fail_points::reach(Moment::BeforeSaveSnapshot);

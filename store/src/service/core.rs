@@ -212,7 +212,7 @@ impl Core {
         };
         if request.renew && lease.remaining > 0 {
             // Otherwise the next leader would end it too early.
-            let noted = wire_pb::lease_checkpoint::Remaining { id: request.id, seconds: 0 };
+            let noted = wire_pb::lease_checkpoint::Remaining { id: request.id, seconds: 0, granted: lease.granted };
             let operation = wire_pb::proposal::Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint { leases: vec![noted] });
             super::propose::submit(self, &Caller::Trusted, operation).await?;
         }

@@ -104,7 +104,7 @@ impl Deadlines {
             let deadline = *self.ends.get(lease)?;
             // Rounded up: never early.
             let seconds = seconds_until(deadline, now).saturating_add(1).min(*ttl);
-            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining { id: lease.0, seconds })
+            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining { id: lease.0, seconds, granted: lease.1 })
         };
         let all: Vec<Remaining> = leases.iter().filter_map(note).collect();
         all.chunks(CHECKPOINTS_MAX).map(|some| LeaseCheckpoint { leases: some.to_vec() }).collect()

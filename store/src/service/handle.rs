@@ -14,6 +14,7 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::fail_points::{self, Moment};
 use crate::limits::PROPOSAL_TIMEOUT;
+use crate::log_version::LogVersion;
 use crate::metrics::served::Counted;
 use crate::raft::types::Peer;
 use crate::state::apply::{Decided, Outcome};
@@ -80,7 +81,7 @@ impl Handle {
     }
 
     /// Waits until this member has to end: the disk refused a write, and started again it goes on where its disk is; or what
-    /// it has stored is damaged, which its log says.
+    /// it has stored is damaged, or it is too old for its cluster, which its log says.
     pub async fn failed(&self) {
         self.core.state.failed().cancelled().await;
     }
@@ -118,6 +119,12 @@ impl Handle {
     #[must_use]
     pub fn member_id(&self) -> u64 {
         self.core.member_id
+    }
+
+    /// The version of the cluster's log, as far as that is applied here.
+    #[must_use]
+    pub fn log_version(&self) -> LogVersion {
+        self.core.state.versions().cluster
     }
 
     /// Adds this member's metrics, under etcd's names, to a registry.

@@ -13,6 +13,7 @@ use wire_pb::peer_client::PeerClient;
 use super::identity::{self, Begin};
 use super::options::Options;
 use super::start::StartError;
+use crate::raft::server::TOO_OLD;
 use crate::tls::Connector;
 
 /// How long the running members may take to answer.
@@ -56,11 +57,13 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
     let others: Vec<&String> =
         options.initial_cluster.iter().filter(|(name, _)| *name != options.name).map(|(_, url)| url).collect();
     let mut last = "there is nobody else in --initial-cluster".to_owned();
+    let request = wire_pb::MembersRequest { log_version: options.log_version.number() };
     while !others.is_empty() && Instant::now() < deadline {
         for url in &others {
             let mut peer = PeerClient::new(connector.channel(url));
-            match tokio::time::timeout(ANSWER_TIMEOUT, peer.members(wire_pb::MembersRequest {})).await {
+            match tokio::time::timeout(ANSWER_TIMEOUT, peer.members(request)).await {
                 Ok(Ok(members)) => return identity::of_joining(options, &members.into_inner()),
+                Ok(Err(status)) if status.code() == TOO_OLD => return Err(StartError::Refused(status.message().to_owned())),
                 Ok(Err(status)) => last = format!("{url}: {}", status.message()),
                 Err(_) => last = format!("{url}: no answer"),
             }

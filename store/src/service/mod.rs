@@ -28,6 +28,7 @@ pub mod quota;
 pub mod read_index;
 mod run;
 pub mod start;
+mod upgrade;
 pub mod waiters;
 
 pub use self::handle::Handle;

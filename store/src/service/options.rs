@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::limits;
+use crate::log_version::LogVersion;
 use crate::place::Place;
 use crate::tls::TlsFiles;
 
@@ -124,6 +125,8 @@ pub struct Options {
     pub auth_token_ttl: Duration,
     /// Rounds of bcrypt, as a power of two.
     pub bcrypt_cost: u32,
+    /// The newest version of the log that this member knows. With an earlier one it keeps its cluster there, as an earlier build does.
+    pub log_version: LogVersion,
 }
 
 impl Options {
@@ -177,6 +180,7 @@ impl Options {
             auth_token: "simple".to_owned(),
             auth_token_ttl: Duration::from_secs(300),
             bcrypt_cost: 10,
+            log_version: LogVersion::NEWEST,
         }
     }
 

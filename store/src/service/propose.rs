@@ -77,6 +77,7 @@ fn size(operation: &Operation) -> usize {
         | Operation::LeaseGrant(_)
         | Operation::LeaseRevoke(_)
         | Operation::Alarm(_)
+        | Operation::RaiseLogVersion(_)
         | Operation::FirstRevision(_) => 32,
     }
 }

@@ -12,7 +12,7 @@ use wire_pb::peer_server::PeerServer;
 
 use super::core::Core;
 use super::start::{Queues, StartError};
-use super::{buffers, callers, compactor, corruption, heard, identity, lessor, membership, propose, quota, read_index};
+use super::{buffers, callers, compactor, corruption, heard, identity, lessor, membership, propose, quota, read_index, upgrade};
 use crate::auth::Caller;
 use crate::kv::Leadership;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
@@ -199,7 +199,7 @@ fn first_revision() -> i64 {
     i64::try_from(now.as_micros()).unwrap_or_default()
 }
 
-/// Tells the cluster this member's name and client URLs, if it does not know them. Ready is who has also caught up with
+/// Tells the cluster this member's name, client URLs and version, if it does not know them. Ready is who has also caught up with
 /// what was committed meanwhile.
 async fn introduce(core: Arc<Core>) {
     // Clients wait until this member is ready: none of them goes on with a revision from before the restore.
@@ -216,6 +216,7 @@ async fn introduce(core: Arc<Core>) {
         member_id: core.member_id,
         name: core.options.name.clone(),
         client_urls: core.options.advertise_client_urls.clone(),
+        log_version: core.options.log_version.number(),
     };
     while core.state.attributes(core.member_id).as_ref() != Some(&attributes) {
         let operation = wire_pb::proposal::Operation::Attributes(attributes.clone());
@@ -245,5 +246,10 @@ async fn introduce(core: Arc<Core>) {
             return;
         }
     }
+    if core.is_alone() {
+        // Nobody has to be waited for: its first client finds the version that stays.
+        upgrade::raise(&core).await;
+    }
     core.ready.send_replace(true);
+    core.stop.run_until_cancelled(upgrade::run(&core, attributes)).await;
 }

@@ -25,6 +25,7 @@ use crate::auth::tokens::Tokens;
 use crate::backup::Transcript;
 use crate::etcd::Serves;
 use crate::kv::Leadership;
+use crate::log_version::TooOld;
 use crate::metrics::Metrics;
 use crate::place::{Address, Place};
 use crate::raft::log::device::Device;
@@ -84,6 +85,12 @@ pub enum StartError {
     /// The state is no longer what was written.
     #[error("the state is damaged; {REPLACE}")]
     Damaged(#[source] StateError),
+    /// The state is that of a cluster which has gone on to a newer version.
+    #[error(transparent)]
+    TooOld(TooOld),
+    /// The running members do not take this one, and say why.
+    #[error("cannot join the cluster: {0}")]
+    Refused(String),
     /// The member no longer knows who it is.
     #[error("this member's identity is lost, damaged or of a newer version; {REPLACE}")]
     Identity,
@@ -106,7 +113,11 @@ pub enum StartError {
 
 impl From<StateError> for StartError {
     fn from(error: StateError) -> Self {
-        if error.is_damage() { Self::Damaged(error) } else { Self::State(error) }
+        match error {
+            StateError::TooOld(why) => Self::TooOld(why),
+            error if error.is_damage() => Self::Damaged(error),
+            error => Self::State(error),
+        }
     }
 }
 
@@ -310,6 +321,7 @@ fn files(
         };
         let state_dir = options.data_dir.join("state");
         let state = Arc::new(once_free(|| State::open(&state_dir, identity, budget.clone(), tokens.clone()))?);
+        state.keep_to(options.log_version)?;
         Ok(Files { log, state, metrics })
     }
 }

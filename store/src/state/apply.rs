@@ -19,6 +19,7 @@ use super::view::{self, Found, Newest, Overlay, Pending, Wanted};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::fail_points::{self, Moment};
+use crate::log_version::{LogVersion, TooOld};
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
@@ -187,15 +188,15 @@ impl<'a> Writer<'a> {
             Some(name) => Caller::User { name: name.as_str().into(), revision: proposal.auth_revision },
         };
         let result = match proposal.operation {
+            // A member that is newer than this one knows more operations; skipping one would let
+            // the states part, so this member must not go on.
+            None | Some(Operation::Auth(wire_pb::AuthChange { change: None })) => {
+                return Err(TooOld::Operation(self.index).into());
+            }
             Some(operation) => match self.allowed(&caller, &operation) {
                 Ok(()) => self.operate(&caller, operation)?,
                 Err(refused) => Err(refused),
             },
-            // A member that is newer than this one knows more operations; skipping one would let
-            // the states part, so this member must not go on.
-            None => {
-                return Err(StateError::Damaged("log entry: its operation is unknown to this version"));
-            }
         };
         if !self.events.is_empty() {
             self.memory.revision += 1;
@@ -232,6 +233,10 @@ impl<'a> Writer<'a> {
             Operation::Auth(request) => self.auth(caller, &request).map(|()| Outcome::Done),
             Operation::ClusterVersion(version) => {
                 self.cluster_version(version);
+                Ok(Outcome::Done)
+            }
+            Operation::RaiseLogVersion(raise) => {
+                self.raise_log_version(raise)?;
                 Ok(Outcome::Done)
             }
             Operation::FirstRevision(first) => {
@@ -338,8 +343,10 @@ impl<'a> Writer<'a> {
     }
 
     fn lease_checkpoint(&mut self, request: &wire_pb::LeaseCheckpoint) {
+        let is_bound = self.memory.versions.cluster >= LogVersion::BOUND_CHECKPOINTS;
         for noted in &request.leases {
-            if let Some(lease) = self.memory.leases.get_mut(&noted.id) {
+            if let Some(lease) = self.memory.leases.get_mut(&noted.id).filter(|lease| !is_bound || lease.is_meant(noted.granted))
+            {
                 lease.remaining = noted.seconds;
                 self.batch.put_cf(&self.families.leases, keys::lease(noted.id), lease.record());
             }

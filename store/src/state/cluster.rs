@@ -55,7 +55,9 @@ impl Writer<'_> {
             }
             // A client that is not known gets no further than this.
             Operation::LeaseGrant(_) => auth.user(caller).map(drop),
-            Operation::Alarm(_) | Operation::Compact(_) | Operation::ClusterVersion(_) => auth.admin(caller),
+            Operation::Alarm(_) | Operation::Compact(_) | Operation::ClusterVersion(_) | Operation::RaiseLogVersion(_) => {
+                auth.admin(caller)
+            }
             // Checked where they are made, or made by members themselves.
             Operation::Auth(_) | Operation::Attributes(_) | Operation::LeaseCheckpoint(_) | Operation::FirstRevision(_) => Ok(()),
         }
@@ -121,7 +123,6 @@ impl Writer<'_> {
 
     /// Changes users, roles or permissions.
     pub(super) fn auth(&mut self, caller: &Caller, request: &wire_pb::AuthChange) -> Result<(), Error> {
-        // A newer member's change that this version does not know would let the states part.
         let change = request.change.as_ref().ok_or(Error::InvalidAuthManagement)?;
         let mut next = Auth::clone(&self.memory.auth);
         next.change(caller, change)?;

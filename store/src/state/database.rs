@@ -16,6 +16,7 @@ use super::lookups::Lookups;
 use super::rocks::Budget;
 use crate::auth::Auth;
 use crate::folder::Passing;
+use crate::log_version::{LogVersion, TooOld, Versions};
 use crate::mvcc::counts::Counts;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::raft::wire;
@@ -47,6 +48,8 @@ pub const ALARMS: &[u8] = b"alarms";
 pub const AUTH: &[u8] = b"auth";
 /// Which API all members serve.
 pub const CLUSTER_VERSION: &[u8] = b"cluster-version";
+/// The version of the log; not there while it is the first.
+pub const LOG_VERSION: &[u8] = b"log-version";
 /// Bytes of all versions of all keys, and how many keys there are. What earlier builds noted as `bytes` was too little.
 pub const SIZE: &[u8] = b"size";
 /// Prefix of members that are gone for ever.
@@ -66,6 +69,9 @@ pub enum StateError {
     /// A file could not be touched.
     #[error("the state machine's files failed")]
     Io(#[from] std::io::Error),
+    /// Newer members have written it.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
 }
 
 impl StateError {
@@ -75,7 +81,7 @@ impl StateError {
         match self {
             Self::Rocks(error) => error.kind() == ErrorKind::Corruption,
             Self::Damaged(_) => true,
-            Self::Io(_) => false,
+            Self::Io(_) | Self::TooOld(_) => false,
         }
     }
 }
@@ -98,6 +104,13 @@ impl Lease {
     #[must_use]
     pub fn record(&self) -> Vec<u8> {
         [self.ttl.to_be_bytes(), self.remaining.to_be_bytes(), self.granted.to_be_bytes()].concat()
+    }
+
+    /// Whether what names the entry of a grant means this lease, and not an earlier one with its identifier.
+    #[must_use]
+    pub fn is_meant(&self, granted: u64) -> bool {
+        // What earlier builds stored says nothing of it, on some members perhaps: all must decide the same.
+        granted == 0 || self.granted == 0 || granted == self.granted
     }
 
     /// Takes over what is stored. Earlier builds left out the end.
@@ -135,6 +148,8 @@ pub struct Memory {
     pub removed: BTreeSet<u64>,
     /// Which API all members serve.
     pub cluster_version: wire_pb::ClusterVersion,
+    /// The version of the log as of the last applied entry, and how far this member can follow it.
+    pub versions: Versions,
     /// What was looked for lately.
     pub lookups: Lookups,
 }
@@ -232,6 +247,9 @@ impl Database {
 
     /// Reads what is kept in memory.
     pub fn load(&self) -> Result<Memory, StateError> {
+        // First: what a newer build has stored may look like damage.
+        let stored = self.message::<wire_pb::RaiseLogVersion>(LOG_VERSION)?.unwrap_or_default();
+        let versions = Versions::new(LogVersion::of(stored.version), LogVersion::NEWEST)?;
         let applied: Option<wire_pb::LogId> = self.message(APPLIED)?;
         let membership: Option<wire_pb::StoredMembership> = self.message(MEMBERSHIP)?;
         let alarms: pb::AlarmResponse = self.message(ALARMS)?.unwrap_or_default();
@@ -256,6 +274,7 @@ impl Database {
             auth: Arc::new(auth.unwrap_or_default()),
             removed: self.load_removed()?,
             cluster_version: self.message(CLUSTER_VERSION)?.unwrap_or_default(),
+            versions,
             lookups: Lookups::default(),
         })
     }

@@ -14,6 +14,7 @@ pub mod database;
 pub mod encoded;
 pub mod history;
 pub mod keys;
+mod log_version;
 pub mod lookups;
 pub mod operations;
 pub mod places;

@@ -74,9 +74,7 @@ impl Writer<'_> {
     }
 
     pub(super) fn lease_revoke(&mut self, request: &LeaseRevoke) -> Answer<()> {
-        // What earlier builds stored says nothing of it, on some members perhaps: all must decide the same.
-        let is_meant = |granted| request.granted == 0 || granted == 0 || request.granted == granted;
-        let meant = self.memory.leases.get(&request.id).filter(|lease| is_meant(lease.granted)).map(|_| request.id);
+        let meant = self.memory.leases.get(&request.id).filter(|lease| lease.is_meant(request.granted)).map(|_| request.id);
         let Some(lease) = meant.and_then(|id| self.remove_lease(id)) else {
             return Ok(Err(Error::LeaseNotFound));
         };

@@ -49,7 +49,7 @@ pub struct State {
     /// Replaced as a whole when a snapshot is installed.
     database: RwLock<Arc<Database>>,
     /// Held by whoever applies, for as long as that takes.
-    memory: RwLock<Memory>,
+    pub(super) memory: RwLock<Memory>,
     /// What each call asks for; never held for longer than a look.
     pub(super) known: RwLock<Known>,
     recent: RwLock<Recent>,

@@ -160,6 +160,7 @@ fn expected(model: &mut Model, operation: &Operation) -> Result<String, Error> {
         | Operation::Alarm(_)
         | Operation::Auth(_)
         | Operation::ClusterVersion(_)
+        | Operation::RaiseLogVersion(_)
         | Operation::FirstRevision(_) => "()".to_owned(),
     })
 }

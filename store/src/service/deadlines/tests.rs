@@ -91,7 +91,7 @@ fn a_new_leader_goes_on_where_long_leases_were_noted() {
     let leases = [((1, 7), 5, 5), ((2, 7), 1000, 1000)];
     deadlines.expired(&leases, now);
     let noted = deadlines.checkpoints(&leases, now + Duration::from_secs(300));
-    assert_eq!(noted, [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701 }] }], "short ones begin anew");
+    assert_eq!(noted, [LeaseCheckpoint { leases: vec![Remaining { id: 2, seconds: 701, granted: 7 }] }], "short ones begin anew");
     let mut next = Deadlines::default();
     assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
     assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "never early");

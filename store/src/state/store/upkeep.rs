@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::{Known, State};
 use crate::fail_points::{self, Moment};
 use crate::folder::Passing;
+use crate::log_version::Versions;
 use crate::metrics::changes::Cleaning;
 use crate::raft::types::{LogId, Membership, StoredMembership};
 use crate::state::compact::Pace;
@@ -117,7 +118,8 @@ impl State {
         let path = self.root.join(&name);
         std::fs::rename(received, &path)?;
         let database = Database::open(&path, &self.budget)?;
-        let memory = database.load()?;
+        let mut memory = database.load()?;
+        memory.versions = Versions::new(memory.versions.cluster, self.versions().own)?;
         tracing::info!("applySnapshot: opened snapshot backend");
         fail_points::reach(Moment::AfterOpenSnapshot);
         places::switch(&self.root, &name)?;

@@ -17,10 +17,10 @@ use kontiki_store::state::store::State;
 use kontiki_store::tls::Connector;
 use prost::Message;
 
-use crate::trial::PANICS;
 use super::steps::{open_state, patient, put};
 use crate::cluster::Cluster;
 use crate::network::{Way, host};
+use crate::trial::PANICS;
 
 const USER: &str = "user";
 

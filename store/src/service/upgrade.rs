@@ -1,0 +1,62 @@
+//! Takes a cluster on to the newest version of the log that all its members know: each says its own in the log, and the leader raises
+//! the cluster's by the rule of [`crate::log_version`]. Once the cluster has this member's version nothing of this runs.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+use wire_pb::proposal::Operation;
+
+use super::core::Core;
+use super::propose;
+use crate::log_version::{self, LogVersion};
+
+/// How often a member that knows more than its cluster looks at it.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// How long a member may take to say which version it runs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Goes on until the cluster has this member's version. `attributes` are what it says about itself.
+pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
+    let mut told = None;
+    while core.state.versions().cluster < core.options.log_version {
+        // Each leader is told anew: while it ran a build that knows of no versions, it kept none of those that it applied.
+        if let Some(leader) = core.leader().filter(|leader| told != Some(*leader))
+            && propose::submit_under(core, leader, Operation::Attributes(attributes.clone())).await.is_ok()
+        {
+            told = Some(leader);
+        }
+        raise(core).await;
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Raises the cluster's version if this member leads and all members, voters or not, know a later one.
+pub async fn raise(core: &Core) {
+    let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
+    let (Some(leader), Ok(membership)) = (leader, core.membership()) else { return };
+    let members: Vec<u64> = membership.membership().nodes().map(|(id, _)| *id).collect();
+    let cluster = core.state.versions().cluster;
+    let published = |id: &u64| core.state.attributes(*id).map(|attributes| LogVersion::of(attributes.log_version));
+    let mut known: Vec<_> = members.iter().map(published).collect();
+    if log_version::next(cluster, &known).is_none() {
+        return;
+    }
+    // A member may have gone back to an earlier build since, and not have said so: the entry would end it.
+    known.extend(join_all(members.iter().map(|id| running(core, *id))).await);
+    let Some(next) = log_version::next(cluster, &known) else { return };
+    let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });
+    if let Err(error) = propose::submit_under(core, leader, operation).await {
+        tracing::debug!(%error, "the version of the log is not raised yet");
+    }
+}
+
+/// The newest version that a member knows as it runs now, if it says.
+async fn running(core: &Core, member: u64) -> Option<LogVersion> {
+    if member == core.member_id {
+        return Some(core.options.log_version);
+    }
+    let mut peer = core.peer_of(member).ok()?;
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, peer.log_version(wire_pb::LogVersionRequest {})).await.ok()?.ok()?;
+    Some(LogVersion::of(answer.into_inner().version))
+}

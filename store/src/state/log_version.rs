@@ -1,0 +1,109 @@
+//! The version of the log as the state has it: raised by an entry, and kept with what was applied.
+
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+use prost::Message;
+
+use super::apply::Writer;
+use super::database::{LOG_VERSION, StateError};
+use super::store::State;
+use crate::log_version::{LogVersion, TooOld, Versions};
+
+impl Writer<'_> {
+    /// Applies what follows by a later version. What members have published is not looked at again: they do not all keep the same of it.
+    pub(super) fn raise_log_version(&mut self, raise: wire_pb::RaiseLogVersion) -> Result<(), TooOld> {
+        let (Versions { cluster, own }, next) = (self.memory.versions, LogVersion::of(raise.version));
+        if next > cluster {
+            self.memory.versions = Versions::new(next, own)?;
+            self.put_meta(LOG_VERSION, raise.encode_to_vec());
+            tracing::info!(from = cluster.number(), to = next.number(), "raised the version of the cluster's log");
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    /// The version of the log as of the last applied entry, and the newest that this member knows.
+    #[must_use]
+    pub fn versions(&self) -> Versions {
+        self.memory.read().versions
+    }
+
+    /// Takes nothing from now on that is newer than a version; fails where the state is so already.
+    pub fn keep_to(&self, own: LogVersion) -> Result<(), StateError> {
+        let mut memory = self.memory.write();
+        memory.versions = Versions::new(memory.versions.cluster, own)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_proto::etcdserverpb as pb;
+    use wire_pb::proposal::Operation;
+
+    use super::*;
+    use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
+    use crate::state::database::META;
+    use crate::state::tests::Real;
+
+    fn raise(version: u32) -> Operation {
+        Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version })
+    }
+
+    fn note(granted: u64, seconds: i64) -> Operation {
+        let leases = vec![wire_pb::lease_checkpoint::Remaining { id: 7, seconds, granted }];
+        Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint { leases })
+    }
+
+    #[test]
+    fn from_the_second_version_on_a_late_note_takes_no_time_from_who_was_given_the_identifier_since() {
+        let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 });
+        let cases = [
+            (vec![note(1, 3)], 3),
+            (vec![note(1, 3), raise(2)], 3),
+            (vec![raise(2), note(1, 3)], 1000),
+            (vec![raise(2), raise(1), note(1, 3)], 1000),
+            (vec![raise(2), note(2, 600)], 600),
+        ];
+        for (operations, left) in cases {
+            let mut real = Real::new();
+            real.apply(&[grant()]);
+            real.apply(&[Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 7, granted: 0 }), grant()]);
+            real.apply(&operations);
+            assert_eq!(real.state.as_ref().unwrap().leases(), [((7, 2), 1000, left)], "{operations:?}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_applied_of_an_entry_that_this_member_is_too_old_for() {
+        let own = LogVersion::NEWEST.number();
+        let cases = [
+            (None, TooOld::Operation(1)),
+            (Some(Operation::Auth(wire_pb::AuthChange { change: None })), TooOld::Operation(1)),
+            (Some(raise(own + 1)), TooOld::Version { cluster: own + 1, own }),
+        ];
+        for (unknown, wanted) in cases {
+            let put = Some(Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
+            let proposals = [put, unknown].map(|operation| wire_pb::Proposal { operation, ..Default::default() }).into();
+            let payload = Payload::Normal(Batch(wire_pb::Batch { proposals }.encode_to_vec().into()));
+            let entry = Entry { log_id: LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 }, payload };
+            let mut real = Real::new();
+            let applied = real.state.as_ref().unwrap().apply(vec![entry]);
+            assert!(matches!(applied, Err(StateError::TooOld(why)) if why == wanted), "{applied:?}");
+            real.state.as_ref().unwrap().flush().unwrap();
+            let again = real.open();
+            assert_eq!((again.applied().0, again.current_revision()), (None, 1), "a newer build goes on before it");
+        }
+    }
+
+    #[test]
+    fn what_a_newer_build_has_stored_is_refused_and_not_called_damaged() {
+        let real = Real::new();
+        let database = real.state.as_ref().unwrap().database();
+        let newer = wire_pb::RaiseLogVersion { version: LogVersion::NEWEST.number() + 1 };
+        database.db.put_cf(&database.family(META).unwrap(), LOG_VERSION, newer.encode_to_vec()).unwrap();
+        let refused = database.load().unwrap_err();
+        assert!(!refused.is_damage() && refused.to_string().contains("too old for its cluster"), "{refused}");
+    }
+}

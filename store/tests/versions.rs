@@ -1,0 +1,176 @@
+//! Members that know different versions of the log, in one cluster: it goes on to the later one with the last of them, and takes no
+//! earlier one back.
+#![allow(clippy::unwrap_used)]
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_store::kv::Kv;
+use kontiki_store::log_version::TooOld;
+use kontiki_store::service::identity::{self, Begin};
+use kontiki_store::{ClusterState, Handle, LogVersion, Options, Service, StartError};
+
+mod common;
+use common::{Running, own_address};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const OLD: LogVersion = LogVersion::FIRST;
+const NEW: LogVersion = LogVersion::NEWEST;
+
+/// Where members are. The first `founders` begin the cluster, the others join it.
+struct Plan {
+    folder: tempfile::TempDir,
+    addresses: Vec<IpAddr>,
+    founders: usize,
+}
+
+impl Plan {
+    fn new(founders: usize, joining: usize) -> Self {
+        let addresses = (0..founders + joining).map(|_| own_address()).collect();
+        Self { folder: tempfile::tempdir().unwrap(), addresses, founders }
+    }
+
+    fn url(&self, member: usize) -> String {
+        format!("http://{}:2380", self.addresses[member])
+    }
+
+    fn options(&self, member: usize, log_version: LogVersion) -> Options {
+        let (name, at) = (format!("m{member}"), |port| SocketAddr::new(self.addresses[member], port));
+        let listed = 0..self.founders.max(member + 1);
+        Options {
+            initial_cluster: listed.map(|member| (format!("m{member}"), self.url(member))).collect(),
+            initial_cluster_state: if member < self.founders { ClusterState::New } else { ClusterState::Existing },
+            flush_entries: 50,
+            keep_entries: 10,
+            log_version,
+            ..Options::new(&name, self.folder.path().join(&name), at(2379), at(2380))
+        }
+    }
+
+    async fn launch(&self, member: usize, version: LogVersion) -> Result<Running, StartError> {
+        Service::start(self.options(member, version)).await.map(Running)
+    }
+
+    async fn start(&self, member: usize, version: LogVersion) -> Running {
+        let running = self.launch(member, version).await.unwrap();
+        tokio::time::timeout(DEADLINE, running.ready()).await.unwrap().unwrap();
+        running
+    }
+
+    /// Adds the second member as a learner that has joined, and has been sent nothing yet.
+    async fn add_joined(&self, leader: &Handle) {
+        let member_id = leader.member_add(vec![self.url(1)], true, 1).await.unwrap().id;
+        let begin = Begin { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
+        let data_dir = self.options(1, OLD).data_dir;
+        std::fs::create_dir(&data_dir).unwrap();
+        identity::write(&data_dir, &begin).unwrap();
+    }
+}
+
+async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let looking = async {
+        while !holds().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, looking).await.unwrap();
+}
+
+async fn put(member: &Handle, key: &str) {
+    let request = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
+    until(async || member.put(request.clone()).await.is_ok()).await;
+}
+
+/// Each member writes a key, and each finds all of them.
+async fn work_together(members: &[Running], round: usize) {
+    for (number, member) in members.iter().enumerate() {
+        put(member, &format!("{round}/{number}")).await;
+    }
+    let all = pb::RangeRequest { key: format!("{round}/").into(), range_end: format!("{round}0").into(), ..Default::default() };
+    for member in members {
+        until(async || member.range(all.clone()).await.is_ok_and(|found| found.kvs.len() == members.len())).await;
+    }
+}
+
+/// Writes until what the log has now is gone from it: whoever lacks that gets a snapshot.
+async fn outlive_log(leader: &Handle) {
+    let applied = leader.status().await.unwrap().raft_applied_index;
+    until(async || {
+        put(leader, "filler").await;
+        leader.log_begin().unwrap() > applied
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_two_versions_work_together_and_the_last_that_is_upgraded_raises_the_clusters() {
+    let plan = Plan::new(3, 0);
+    let (a, b, c) = tokio::join!(plan.start(0, OLD), plan.start(1, OLD), plan.start(2, OLD));
+    let mut members = vec![a, b, c];
+    for upgraded in 0..3 {
+        work_together(&members, upgraded).await;
+        assert!(members.iter().all(|member| member.log_version() == OLD), "with {upgraded} of three upgraded");
+        drop(members.remove(upgraded));
+        members.insert(upgraded, plan.start(upgraded, NEW).await);
+    }
+    until(async || members.iter().all(|member| member.log_version() == NEW)).await;
+    work_together(&members, 3).await;
+}
+
+/// The only voter has looked at its members' versions by the time that it is ready.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_holds_the_version_back_while_it_has_not_started_is_old_or_is_away() {
+    let plan = Plan::new(1, 1);
+    plan.start(0, OLD).await.member_add(vec![plan.url(1)], true, 1).await.unwrap();
+    let voter = plan.start(0, NEW).await;
+    assert_eq!(voter.log_version(), OLD, "it has not started");
+    let learner = plan.start(1, OLD).await;
+    drop(voter);
+    assert_eq!(plan.start(0, NEW).await.log_version(), OLD, "it is old");
+    drop(learner);
+    let voter = plan.start(0, OLD).await;
+    drop(plan.start(1, NEW).await);
+    drop(voter);
+    let voter = plan.start(0, NEW).await;
+    assert_eq!(voter.log_version(), OLD, "it may come back with the build before");
+    let learner = plan.start(1, NEW).await;
+    until(async || voter.log_version() == NEW && learner.log_version() == NEW).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_version_outlasts_a_snapshot_and_a_restart_and_who_is_too_old_neither_joins_nor_starts() {
+    let plan = Plan::new(1, 1);
+    let leader = plan.start(0, NEW).await;
+    outlive_log(&leader).await;
+    leader.member_add(vec![plan.url(1)], true, 1).await.unwrap();
+    let too_old = TooOld::Version { cluster: NEW.number(), own: OLD.number() };
+    let refused = plan.launch(1, OLD).await.err();
+    assert!(matches!(&refused, Some(StartError::Refused(why)) if *why == too_old.to_string()), "{refused:?}");
+    assert_eq!(plan.start(1, NEW).await.log_version(), NEW);
+    drop(leader);
+    for member in 0..2 {
+        let refused = plan.launch(member, OLD).await.err();
+        assert!(matches!(refused, Some(StartError::TooOld(why)) if why == too_old), "{refused:?}");
+        assert_eq!(plan.launch(member, NEW).await.unwrap().log_version(), NEW);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_is_too_old_for_an_entry_or_a_snapshot_ends_and_goes_on_with_a_newer_build() {
+    for by_snapshot in [false, true] {
+        let plan = Plan::new(1, 1);
+        let leader = plan.start(0, NEW).await;
+        put(&leader, "after").await;
+        if by_snapshot {
+            outlive_log(&leader).await;
+        }
+        plan.add_joined(&leader).await;
+        let old = plan.launch(1, OLD).await.unwrap();
+        tokio::time::timeout(DEADLINE, old.failed()).await.expect("a member that is too old goes on");
+        assert_eq!((old.log_version(), old.revision()), (OLD, 1));
+        drop(old);
+        let upgraded = plan.start(1, NEW).await;
+        assert_eq!((upgraded.log_version(), upgraded.revision()), (NEW, leader.revision()));
+    }
+}
