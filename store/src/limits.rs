@@ -74,6 +74,9 @@ pub const PROPOSALS_WAITING_MAX: usize = 10_000;
 /// Bytes of recent events in memory, from which watches that keep up are fed.
 pub const RECENT_EVENTS_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Keys that are written on the thread of consensus: a short entry may remove any number, and no heartbeat is to wait for that.
+pub const IN_PLACE_KEYS_MAX: usize = 2000;
+
 /// Keys whose newest version is remembered when it was looked for, twice: more than are compared by many transactions at a time.
 pub const LOOKUPS_MAX: usize = 512;
 

@@ -5,7 +5,8 @@ use kontiki_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kontiki_proto::mvccpb::KeyValue;
 
 /// Whether an answer has the first keys of the interval as they are, without a filter and in their order.
-fn is_plain(request: &RangeRequest) -> bool {
+#[must_use]
+pub fn is_plain(request: &RangeRequest) -> bool {
     request.sort_order != SortOrder::Descend as i32
         && request.sort_target == SortTarget::Key as i32
         && request.min_mod_revision == 0
@@ -35,14 +36,29 @@ pub fn scan_limit(request: &RangeRequest) -> Option<usize> {
     }
 }
 
-/// Makes the answer from the keys found in key order and their count before any filter.
+/// Whether the filters let a key through that was created and last changed at these revisions.
+#[must_use]
+pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
+    let outside = |revision: i64, min: i64, max: i64| (min != 0 && revision < min) || (max != 0 && revision > max);
+    !outside(mod_revision, request.min_mod_revision, request.max_mod_revision)
+        && !outside(create_revision, request.min_create_revision, request.max_create_revision)
+}
+
+/// Drops, now and then, those of the admitted keys so far that cannot be in the answer whatever follows. One more than the limit
+/// stays, by which [`finish`] knows that there are more.
+pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
+    if let Ok(limit @ 1..) = usize::try_from(request.limit)
+        && admitted.len() / 2 > limit
+    {
+        sort(request, admitted);
+        admitted.truncate(limit + 1);
+    }
+}
+
+/// Makes the answer from the keys found in key order, or what [`thin`] left of them, and their count before any filter.
 #[must_use]
 pub fn finish(request: &RangeRequest, mut found: Vec<KeyValue>, count: i64) -> RangeResponse {
-    let outside = |revision: i64, min: i64, max: i64| (min != 0 && revision < min) || (max != 0 && revision > max);
-    found.retain(|kv| {
-        !outside(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-            && !outside(kv.create_revision, request.min_create_revision, request.max_create_revision)
-    });
+    found.retain(|kv| admits(request, kv.create_revision, kv.mod_revision));
     sort(request, &mut found);
     let mut more = false;
     if let Ok(limit) = usize::try_from(request.limit)

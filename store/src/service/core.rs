@@ -187,13 +187,13 @@ impl Core {
     /// Renews or reads a lease's time, which only the leader keeps.
     pub async fn lease_time_as_leader(&self, request: wire_pb::LeaseTimeRequest) -> Result<wire_pb::LeaseTimeResponse, Error> {
         let leader = self.leader().filter(|leader| leader.node_id == self.member_id).ok_or(Error::NotLeader)?;
-        if self.state.lease(request.id).is_none() {
+        if self.state.lease_terms(request.id).is_none() {
             // Granted a moment ago and not applied here yet?
             let index = self.confirm_as_leader().await?;
             self.wait_applied(index).await?;
         }
         fail_points::pass(Moment::BeforeLeaseRenewed).await;
-        let Some(lease) = self.state.lease(request.id) else {
+        let Some(lease) = self.state.lease_terms(request.id) else {
             return Ok(Default::default());
         };
         let left = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
@@ -207,7 +207,7 @@ impl Core {
         let index = self.confirm_as_leader().await?;
         self.wait_applied(index).await?;
         self.stop.run_until_cancelled(self.lessor.noted(lease.ttl)).await.ok_or(Error::Stopped)?;
-        let Some(lease) = self.state.lease(request.id) else {
+        let Some(lease) = self.state.lease_terms(request.id) else {
             return Ok(Default::default());
         };
         if request.renew && lease.remaining > 0 {

@@ -19,6 +19,7 @@ use super::view::{self, Found, Newest, Overlay, Pending, Wanted};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::fail_points::{self, Moment};
+use crate::limits::{IN_PLACE_KEYS_MAX, RECENT_EVENTS_BYTES_MAX};
 use crate::log_version::{LogVersion, TooOld};
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
@@ -66,6 +67,8 @@ pub struct Change {
     pub revision: i64,
     /// Its events, each with its previous value.
     pub events: Vec<Event>,
+    /// Whether no previous value was left out: so much was removed otherwise that the change is not kept in memory.
+    pub is_whole: bool,
 }
 
 /// All that a run of entries led to.
@@ -93,7 +96,7 @@ pub fn apply(database: &Database, memory: &mut Memory, recent: &Recent, entries:
     for entry in entries {
         writer.entry(entry)?;
     }
-    writer.finish()
+    if writer.overlay.len() > IN_PLACE_KEYS_MAX { crate::blocking::here(|| writer.finish()) } else { writer.finish() }
 }
 
 /// Writes a membership by itself.
@@ -119,6 +122,8 @@ pub(super) struct Writer<'a> {
     /// What there is more of keys.
     growth: Size,
     events: Vec<Event>,
+    /// Bytes of the removed values that the events of the running proposal have.
+    pub(super) removed_bytes: usize,
     pub(super) applied: Applied,
 }
 
@@ -149,6 +154,7 @@ impl<'a> Writer<'a> {
             index: 0,
             growth: Size::default(),
             events: Vec::new(),
+            removed_bytes: 0,
             applied: Applied::default(),
         })
     }
@@ -201,7 +207,8 @@ impl<'a> Writer<'a> {
         if !self.events.is_empty() {
             self.memory.revision += 1;
             let events = std::mem::take(&mut self.events);
-            self.applied.changes.push(Change { revision: self.memory.revision, events });
+            let is_whole = std::mem::take(&mut self.removed_bytes) <= RECENT_EVENTS_BYTES_MAX;
+            self.applied.changes.push(Change { revision: self.memory.revision, events, is_whole });
         }
         self.applied.decided.push(Decided {
             proposer: proposal.proposer,

@@ -65,7 +65,7 @@ impl Writer<'_> {
 
     /// Whoever decides about a lease decides about all keys that go with it.
     fn may_attach(&self, auth: &Auth, caller: &Caller, lease: i64) -> Result<(), Error> {
-        let keys = self.memory.leases.get(&lease).map(|lease| &lease.keys);
+        let keys = self.memory.leases.get(&lease).filter(|_| auth.admin(caller).is_err()).map(|lease| &lease.keys);
         keys.into_iter().flatten().try_for_each(|key| auth.write(caller, key))
     }
 

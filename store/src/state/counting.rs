@@ -29,7 +29,7 @@ pub fn count(database: &Database, range: &KeyRange, revision: i64) -> Result<usi
 pub fn note(database: &Database, changes: &[Change]) {
     let keys = usize::try_from(database.keys()).unwrap_or(0);
     let mut counts = database.counts.lock();
-    for Change { revision, events } in changes {
+    for Change { revision, events, .. } in changes {
         for (event, kv) in events.iter().filter_map(|event| Some((event, event.kv.as_ref()?))) {
             let growth = isize::from(kv.version > 0) - isize::from(event.prev_kv.is_some());
             if growth != 0 {

@@ -11,7 +11,7 @@ use super::apply::Change;
 use super::database::{Database, KEYS, REVISIONS, StateError};
 use super::keys;
 use crate::limits::{RECENT_EVENTS_BYTES_MAX, WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX};
-use crate::mvcc::range::KeyRange;
+use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::watch::Batch;
 
 /// Changes that [`Recent::is_unchanged`] looks at: whoever writes waits meanwhile.
@@ -22,8 +22,9 @@ const LOOKED_THROUGH_MAX: usize = 1000;
 pub struct Recent {
     changes: VecDeque<Kept>,
     bytes: usize,
-    /// The last of these revisions that changed a key with a hash: keys themselves would hold on to what came with them.
-    newest: HashMap<u64, i64, ahash::RandomState>,
+    /// The last of these revisions that changed a key with a hash, and which of its events did: keys themselves would hold on to
+    /// what came with them.
+    newest: HashMap<u64, (i64, usize), ahash::RandomState>,
 }
 
 #[derive(Debug)]
@@ -37,15 +38,19 @@ impl Recent {
     /// Adds changes in order.
     pub fn extend(&mut self, changes: impl IntoIterator<Item = Arc<Change>>) {
         for change in changes {
+            if !change.is_whole {
+                self.clear();
+                continue;
+            }
             // What is looked for is found by its distance from the first.
             if self.changes.back().is_some_and(|last| last.change.revision + 1 != change.revision) {
                 self.clear();
             }
             let mut bytes = 64;
-            for event in &change.events {
+            for (place, event) in change.events.iter().enumerate() {
                 let replaced = event.kv.as_ref().and_then(|kv| {
                     let hash = self.newest.hasher().hash_one(&kv.key);
-                    self.newest.insert(hash, change.revision)
+                    self.newest.insert(hash, (change.revision, place))
                 });
                 // The value before it is the one that an earlier change has brought, and in memory once.
                 bytes += size(event) - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
@@ -59,7 +64,7 @@ impl Recent {
             self.bytes -= oldest.bytes;
             for kv in keys_of(&oldest.change) {
                 let hash = self.newest.hasher().hash_one(&kv.key);
-                if self.newest.get(&hash) == Some(&oldest.change.revision) {
+                if self.newest.get(&hash).is_some_and(|(revision, _)| *revision == oldest.change.revision) {
                     self.newest.remove(&hash);
                 }
             }
@@ -70,10 +75,9 @@ impl Recent {
     /// writes or reads a key has mostly written it before, and needs not ask the database.
     #[must_use]
     pub fn newest(&self, key: &Bytes, at: i64) -> Option<Option<KeyValue>> {
-        let place = self.newest.get(&self.newest.hasher().hash_one(key))?.checked_sub(self.changes.front()?.change.revision)?;
-        let change =
-            self.changes.get(usize::try_from(place).ok()?).map(|kept| &kept.change).filter(|change| change.revision <= at)?;
-        let kv = keys_of(change).rfind(|kv| kv.key == key)?;
+        let (revision, place) = *self.newest.get(&self.newest.hasher().hash_one(key)).filter(|(revision, _)| *revision <= at)?;
+        let kept = self.changes.get(usize::try_from(revision - self.changes.front()?.change.revision).ok()?)?;
+        let kv = kept.change.events.get(place)?.kv.as_ref().filter(|kv| kv.key == key)?;
         Some((kv.version > 0).then(|| kv.clone()))
     }
 
@@ -117,7 +121,7 @@ impl Recent {
 }
 
 /// The versions that a change has made.
-pub(super) fn keys_of(change: &Change) -> impl DoubleEndedIterator<Item = &KeyValue> {
+pub(super) fn keys_of(change: &Change) -> impl Iterator<Item = &KeyValue> {
     change.events.iter().filter_map(|event| event.kv.as_ref())
 }
 
@@ -137,6 +141,9 @@ fn is_full(batch: &Batch, bytes: usize) -> bool {
 
 /// Reads events from the database: rows of `revisions`, then the versions they speak of.
 pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result<Batch, StateError> {
+    if range.end == RangeEnd::Single {
+        return read_one(database, &range.start, from, to);
+    }
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(to + 1, 0));
     let mut rows = database.db.raw_iterator_cf_opt(&database.family(REVISIONS)?, options);
@@ -159,6 +166,32 @@ pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result
         rows.next();
     }
     rows.status()?;
+    Ok(batch)
+}
+
+/// The events of one key, from its own versions: what happened to all others is not looked at.
+fn read_one(database: &Database, key: &[u8], from: i64, to: i64) -> Result<Batch, StateError> {
+    let mut options = ReadOptions::default();
+    options.set_total_order_seek(true);
+    options.set_iterate_lower_bound(keys::escaped(key));
+    let mut versions = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
+    // The newest version comes first, so history goes backwards.
+    versions.seek_for_prev(keys::version(key, from));
+    let mut batch = Batch { events: vec![], next: to + 1 };
+    let mut bytes = 0;
+    while let Some(stored) = versions.key() {
+        let (_, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
+        if revision > to || is_full(&batch, bytes) {
+            batch.next = batch.next.min(revision);
+            break;
+        }
+        if let Some(event) = event(database, key, revision)? {
+            bytes += size(&event);
+            batch.events.push(event);
+        }
+        versions.prev();
+    }
+    versions.status()?;
     Ok(batch)
 }
 
@@ -198,7 +231,7 @@ mod tests {
     fn change(revision: i64, key: &'static str, version: i64, bytes: usize) -> Change {
         let kv =
             KeyValue { key: key.into(), mod_revision: revision, version, value: vec![0; bytes].into(), ..Default::default() };
-        Change { revision, events: vec![Event { kv: Some(kv), ..Default::default() }] }
+        Change { revision, events: vec![Event { kv: Some(kv), ..Default::default() }], is_whole: true }
     }
 
     #[test]
@@ -213,6 +246,14 @@ mod tests {
         recent.extend([change(6, "c", 1, RECENT_EVENTS_BYTES_MAX - 400)].map(Arc::new));
         assert_eq!(version(&recent, "a"), None, "forgotten");
         assert_eq!(recent.newest(&"c".into(), 6).map(|kv| kv.map(|kv| kv.version)), Some(Some(1)));
+    }
+
+    #[test]
+    fn each_key_of_a_change_of_several_is_known() {
+        let events = ["a", "b", "c"].into_iter().zip(1..).flat_map(|(key, version)| change(2, key, version, 0).events).collect();
+        let mut recent = Recent::default();
+        recent.extend([Arc::new(Change { revision: 2, events, is_whole: true })]);
+        assert_eq!(["a", "b", "c"].map(|key| recent.newest(&key.into(), 2).flatten().map(|kv| kv.version)), [1, 2, 3].map(Some));
     }
 
     #[test]

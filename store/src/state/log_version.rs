@@ -25,7 +25,7 @@ impl State {
     /// The version of the log as of the last applied entry, and the newest that this member knows.
     #[must_use]
     pub fn versions(&self) -> Versions {
-        self.memory.read().versions
+        self.memory().versions
     }
 
     /// Takes nothing from now on that is newer than a version; fails where the state is so already.

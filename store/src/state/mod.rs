@@ -22,6 +22,7 @@ mod reads;
 pub mod restore;
 pub mod rocks;
 pub mod shared;
+mod sifting;
 pub mod store;
 pub mod view;
 

@@ -1,15 +1,17 @@
 //! What each operation does to the keys: put, delete, transactions, leases.
 
+use bytes::Bytes;
 use kontiki_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 use kontiki_proto::kontiki::store::v1::LeaseRevoke;
 use kontiki_proto::mvccpb::KeyValue;
 
 use super::apply::Writer;
 use super::database::StateError;
+use super::sifting;
 use super::view::{self, Wanted};
 use crate::error::Error;
-use crate::limits::{LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN};
-use crate::mvcc::range::KeyRange;
+use crate::limits::{IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, RECENT_EVENTS_BYTES_MAX};
+use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::{compare, select};
 
 /// A disk's failure stops the member; a refusal is an answer.
@@ -25,13 +27,6 @@ pub fn readable(wanted: i64, current: i64, compacted: i64) -> Result<i64, Error>
     }
 }
 
-/// What a read has to bring from the database.
-#[must_use]
-pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
-    let by_value = request.sort_target == pb::range_request::SortTarget::Value as i32;
-    Wanted { revision, limit: select::scan_limit(request), values: !request.keys_only || by_value }
-}
-
 impl Writer<'_> {
     pub(super) fn put(&mut self, request: &pb::PutRequest) -> Answer<pb::PutResponse> {
         if let Err(refused) = self.check_put(request)? {
@@ -43,7 +38,11 @@ impl Writer<'_> {
     pub(super) fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, StateError> {
         let range = KeyRange::new(&request.key, &request.range_end);
         let everything = Wanted { revision: self.current_revision(), limit: None, values: true };
-        let found = self.scan(&range, everything)?;
+        let found = if range.end == RangeEnd::Single || request.prev_kv {
+            self.scan(&range, everything)?
+        } else {
+            crate::blocking::here(|| sifting::removable(self.database, &self.overlay, &range, everything.revision))?
+        };
         let prev_kvs = if request.prev_kv { found.kvs.clone() } else { vec![] };
         for previous in found.kvs {
             self.remove(previous);
@@ -78,15 +77,24 @@ impl Writer<'_> {
         let Some(lease) = meant.and_then(|id| self.remove_lease(id)) else {
             return Ok(Err(Error::LeaseNotFound));
         };
-        for key in lease.keys {
-            if let Some(previous) = self.latest(&key)? {
-                self.remove(previous);
-            }
-        }
-        Ok(Ok(()))
+        let is_long = self.overlay.len() + lease.keys.len() > IN_PLACE_KEYS_MAX;
+        let remove = || lease.keys.into_iter().try_for_each(|key| self.remove_key(&key));
+        if is_long { crate::blocking::here(remove) } else { remove() }.map(Ok)
     }
 
-    fn remove(&mut self, previous: KeyValue) {
+    fn remove_key(&mut self, key: &Bytes) -> Result<(), StateError> {
+        if let Some(previous) = self.latest(key)? {
+            self.remove(previous);
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, mut previous: KeyValue) {
+        // Watches will read such a change from the database: all of its values at once might be more than there is memory.
+        if self.removed_bytes > RECENT_EVENTS_BYTES_MAX {
+            previous.value = Bytes::new();
+        }
+        self.removed_bytes += previous.value.len();
         let mod_revision = self.next_revision();
         let gone = KeyValue { key: previous.key.clone(), mod_revision, ..Default::default() };
         self.write(gone, Some(previous));
@@ -126,8 +134,12 @@ impl Writer<'_> {
         for condition in &request.compare {
             let range = KeyRange::new(&condition.key, &condition.range_end);
             let everything = Wanted { revision: self.current_revision(), limit: None, values: true };
-            let found = self.scan(&range, everything)?;
-            if !compare::holds(condition, &found.kvs) {
+            let holds = if range.end == RangeEnd::Single {
+                compare::holds(condition, &self.scan(&range, everything)?.kvs)
+            } else {
+                crate::blocking::here(|| sifting::holds(self.database, &self.overlay, condition, everything.revision))?
+            };
+            if !holds {
                 succeeded = false;
                 break;
             }
@@ -197,7 +209,11 @@ impl Writer<'_> {
         let current = self.current_revision();
         let revision = if request.revision <= 0 { current } else { request.revision };
         let range = KeyRange::new(&request.key, &request.range_end);
-        let found = self.scan(&range, wanted(request, revision))?;
+        let found = if range.end == RangeEnd::Single {
+            self.scan(&range, sifting::wanted(request, revision))?
+        } else {
+            crate::blocking::here(|| sifting::found(self.database, &self.overlay, request, revision))?
+        };
         Ok(select::finish(request, found.kvs, i64::try_from(found.count).unwrap_or(i64::MAX)))
     }
 
@@ -222,9 +238,7 @@ pub fn read_only(
     let overlay = view::Overlay::new();
     let mut succeeded = true;
     for condition in &request.compare {
-        let range = KeyRange::new(&condition.key, &condition.range_end);
-        let everything = Wanted { revision: current, limit: None, values: true };
-        succeeded = succeeded && compare::holds(condition, &view::scan(database, &overlay, &range, everything)?.kvs);
+        succeeded = succeeded && sifting::holds(database, &overlay, condition, current)?;
     }
     let header = Some(pb::ResponseHeader { revision: current, ..Default::default() });
     let mut responses = Vec::new();
@@ -235,8 +249,7 @@ pub fn read_only(
                     Ok(revision) => revision,
                     Err(refused) => return Ok(Err(refused)),
                 };
-                let range = KeyRange::new(&nested.key, &nested.range_end);
-                let found = view::scan(database, &overlay, &range, wanted(nested, revision))?;
+                let found = sifting::found(database, &overlay, nested, revision)?;
                 let count = i64::try_from(found.count).unwrap_or(i64::MAX);
                 let mut response = select::finish(nested, found.kvs, count);
                 response.header = header;

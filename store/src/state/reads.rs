@@ -8,6 +8,7 @@ use super::encoded::{self, Answer};
 use super::keys::Version;
 use super::operations;
 use super::shared::{Body, Encoded};
+use super::sifting;
 use super::store::{Present, State};
 use super::view::{self, Overlay};
 use crate::error::Error;
@@ -34,12 +35,10 @@ impl State {
 
     /// Answers a read from local state.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let range = KeyRange::new(&request.key, &request.range_end);
         self.whole(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
-            let wanted = operations::wanted(request, revision);
             let found =
-                view::scan(&present.database, &Overlay::new(), &range, wanted).map_err(|error| self.unreadable(&error))?;
+                sifting::found(&present.database, &Overlay::new(), request, revision).map_err(|error| self.unreadable(&error))?;
             let count = i64::try_from(found.count).unwrap_or(i64::MAX);
             let mut response = select::finish(request, found.kvs, count);
             response.header = Some(self.header(present.revision));

@@ -1,17 +1,20 @@
 //! The state machine as the rest of the store sees it: apply, read, follow, replace.
 
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::mvccpb::{KeyValue, event::EventType};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +34,20 @@ use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::watch::parking::Parking;
 use crate::watch::resume::{self, Way};
 use crate::watch::{Batch, History, Lost};
+
+/// How long a thread waits for entries that are being applied before its other tasks move away.
+const PATIENCE: Duration = Duration::from_millis(5);
+
+/// The times of a [`Lease`], without its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTerms {
+    /// Granted seconds.
+    pub ttl: i64,
+    /// Seconds that were left when last noted; zero is all of them.
+    pub remaining: i64,
+    /// The entry that granted it.
+    pub granted: u64,
+}
 
 /// Who answers: goes into every response's header.
 #[derive(Clone, Copy, Debug)]
@@ -90,6 +107,7 @@ pub(super) struct Known {
     auth: Arc<Auth>,
     alarms: BTreeSet<(i32, u64)>,
     is_learner: bool,
+    removed: BTreeSet<u64>,
 }
 
 impl Known {
@@ -100,6 +118,7 @@ impl Known {
             auth: memory.auth.clone(),
             alarms: memory.alarms.clone(),
             is_learner: peer.is_some_and(|peer| peer.learner),
+            removed: memory.removed.clone(),
         }
     }
 }
@@ -234,10 +253,15 @@ impl State {
         Present { database: self.database(), revision: self.current_revision(), compacted: known.compacted }
     }
 
+    /// What is kept in memory, between two runs of entries. One that removes many keys takes seconds.
+    pub(super) fn memory(&self) -> RwLockReadGuard<'_, Memory> {
+        self.memory.try_read_for(PATIENCE).unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
+    }
+
     /// The last applied position and membership.
     #[must_use]
     pub fn applied(&self) -> (Option<LogId>, StoredMembership) {
-        let memory = self.memory.read();
+        let memory = self.memory();
         (memory.applied, memory.membership.clone())
     }
 
@@ -277,17 +301,23 @@ impl State {
         self.known.read().compacted
     }
 
-    /// A lease.
+    /// The times of a lease, however many keys it has.
+    #[must_use]
+    pub fn lease_terms(&self, id: i64) -> Option<LeaseTerms> {
+        self.memory().leases.get(&id).map(|&Lease { ttl, remaining, granted, .. }| LeaseTerms { ttl, remaining, granted })
+    }
+
+    /// A lease, with a copy of all of its keys.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<Lease> {
-        self.memory.read().leases.get(&id).cloned()
+        self.memory().leases.get(&id).cloned()
     }
 
     /// All leases, each with the entry that granted it, the seconds that were granted, and those that were left when last noted.
     #[must_use]
     pub fn leases(&self) -> Vec<((i64, u64), i64, i64)> {
         let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
-        self.memory.read().leases.iter().map(|(id, lease)| ((*id, lease.granted), lease.ttl, left(lease))).collect()
+        self.memory().leases.iter().map(|(id, lease)| ((*id, lease.granted), lease.ttl, left(lease))).collect()
     }
 
     /// Whether this member is a learner.
@@ -323,31 +353,31 @@ impl State {
     /// The members that were removed, for ever.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<u64> {
-        self.memory.read().removed.clone()
+        self.known.read().removed.clone()
     }
 
     /// Whether a member was removed, for ever.
     #[must_use]
     pub fn is_removed(&self, member: u64) -> bool {
-        self.memory.read().removed.contains(&member)
+        self.known.read().removed.contains(&member)
     }
 
     /// Whether the store was restored, and where its revisions go on is not decided yet.
     #[must_use]
     pub fn is_restored(&self) -> bool {
-        self.memory.read().is_restored
+        self.memory().is_restored
     }
 
     /// Which API all members serve.
     #[must_use]
     pub fn cluster_version(&self) -> kontiki_proto::kontiki::store::v1::ClusterVersion {
-        self.memory.read().cluster_version.clone()
+        self.memory().cluster_version.clone()
     }
 
     /// What members say about themselves.
     #[must_use]
     pub fn attributes(&self, member: u64) -> Option<kontiki_proto::kontiki::store::v1::Attributes> {
-        self.memory.read().attributes.get(&member).cloned()
+        self.memory().attributes.get(&member).cloned()
     }
 
     /// Notes the term for headers.

@@ -149,21 +149,31 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
     if range.end == RangeEnd::Single {
         return Ok(Found::of_one(latest(database, overlay, &range.start, wanted.revision)?, wanted.limit));
     }
-    let pending = overlay
-        .range::<Bytes, _>(&range.start..)
-        .take_while(|(key, _)| !range.is_before(key))
-        .filter_map(|(key, versions)| Some((key.clone(), at(versions, wanted.revision)?.clone())));
-    let mut pending = pending.peekable();
-    if pending.peek().is_none() {
+    let pending: Vec<_> = pending_within(overlay, range, wanted.revision).collect();
+    if pending.is_empty() {
         return stored(database, range, wanted);
     }
-    let all = stored(database, range, Wanted { limit: None, ..wanted })?;
-    let mut merged: BTreeMap<Bytes, KeyValue> = all.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-    merged.extend(pending);
-    merged.retain(|_, kv| kv.version > 0);
-    let count = merged.len();
+    // Each of them may remove one of the first keys.
+    let limit = wanted.limit.map(|limit| limit.saturating_add(pending.len()));
+    let Found { kvs, mut count } = stored(database, range, Wanted { limit, ..wanted })?;
+    let read_to = kvs.last().filter(|_| kvs.len() < count).map(|last| last.key.clone());
+    let mut merged: BTreeMap<Bytes, KeyValue> = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+    let mut newest = Newest::new(database);
+    for kv in pending {
+        let is_unread = read_to.as_ref().is_some_and(|last| *last < kv.key);
+        let is_stored =
+            if is_unread { newest.find(&kv.key, wanted.revision, |_| ())?.is_some() } else { merged.remove(&kv.key).is_some() };
+        count = count + usize::from(kv.version > 0) - usize::from(is_stored);
+        merged.extend((kv.version > 0).then(|| (kv.key.clone(), kv.clone())));
+    }
     let kvs = merged.into_values().take(wanted.limit.unwrap_or(usize::MAX)).collect();
     Ok(Found { kvs, count })
+}
+
+/// Of each key of an interval that has one, the newest version at a revision that is not yet in the database; removals too.
+pub(super) fn pending_within<'a>(overlay: &'a Overlay, range: &KeyRange, revision: i64) -> impl Iterator<Item = &'a KeyValue> {
+    let within = overlay.range::<Bytes, _>(&range.start..).take_while(|(key, _)| !range.is_before(key));
+    within.filter_map(move |(_, versions)| at(versions, revision))
 }
 
 fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
@@ -173,14 +183,14 @@ fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
 /// Copies of many small things, that share a few allocations: for the keys and values of a long range, one each would cost more
 /// than reading them.
 #[derive(Default)]
-struct Copies {
+pub(super) struct Copies {
     room: BytesMut,
     /// Bytes of the last allocation: the next is twice as large, so that a short range needs little.
     allocated: usize,
 }
 
 impl Copies {
-    fn of(&mut self, bytes: &[u8]) -> Bytes {
+    pub(super) fn of(&mut self, bytes: &[u8]) -> Bytes {
         if self.room.capacity() < bytes.len() {
             self.allocated = (self.allocated * 2).clamp(COPIES_BYTES.0, COPIES_BYTES.1);
             self.room = BytesMut::with_capacity(bytes.len().max(self.allocated));

@@ -1,0 +1,65 @@
+//! An entry that takes long to apply holds up no other task: consensus may have a single thread.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::mpsc;
+
+use kontiki_proto::kontiki::store::v1::LeaseRevoke;
+use kontiki_proto::kontiki::store::v1::proposal::Operation;
+
+use super::*;
+use crate::limits::IN_PLACE_KEYS_MAX;
+use crate::state::tests::Real;
+
+/// What has not happened by then never will.
+const NEVER: Duration = Duration::from_secs(120);
+
+/// Whether another task of a runtime with one thread runs while `work` waits for what is `held`.
+fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+    let (tell, told) = mpsc::channel();
+    let begun = tell.clone();
+    let working = runtime.spawn(async move {
+        begun.send(()).unwrap();
+        work();
+    });
+    told.recv().unwrap();
+    runtime.spawn(async move { tell.send(()) });
+    let has_run = told.recv_timeout(NEVER).is_ok();
+    drop(held);
+    runtime.block_on(working).unwrap();
+    has_run
+}
+
+#[test]
+fn who_waits_for_an_entry_to_be_applied_lets_other_tasks_run() {
+    let real = Real::new();
+    let state = real.state.as_ref().unwrap();
+    let asked = Arc::clone(state);
+    assert!(lets_others_run(state.memory.write(), move || assert_eq!(asked.lease_terms(1), None)));
+}
+
+#[test]
+fn whether_a_member_was_removed_is_known_while_an_entry_is_applied() {
+    let real = Real::new();
+    let state = real.state.as_ref().unwrap();
+    let asked = Arc::clone(state);
+    let (tell, told) = mpsc::channel();
+    let applying = state.memory.write();
+    let asking = std::thread::spawn(move || tell.send(asked.is_removed(2)));
+    assert_eq!(told.recv_timeout(NEVER), Ok(false));
+    drop(applying);
+    asking.join().unwrap().unwrap();
+}
+
+#[test]
+fn the_end_of_a_lease_with_many_keys_lets_other_tasks_run() {
+    let mut real = Real::new();
+    let put = |number: usize| Operation::Put(pb::PutRequest { key: number.to_string().into(), lease: 1, ..Default::default() });
+    real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
+    real.apply(&(0..=IN_PLACE_KEYS_MAX).map(put).collect::<Vec<_>>());
+    let real = Arc::new(Mutex::new(real));
+    let (database, ending) = (real.lock().state.as_ref().unwrap().database(), real.clone());
+    let end = move || drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]));
+    assert!(lets_others_run(database.counts.lock(), end));
+    assert_eq!(database.keys(), 0);
+}
