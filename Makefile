@@ -65,7 +65,7 @@ profile: setup
 bench-chaos: build
 	tools/bench/chaos.sh $(TARGET)/release/kontiki $(or $(MINUTES),60)
 
-# Hours of faults; SCENARIO= chooses one, SEED= replays it (chaos-tests/src/scenario/list.rs has the list).
+# Hours of faults; SCENARIO= chooses one, SEED= replays it (chaos-tests/src/scenario/list.rs has the list; and `store`).
 chaos: build
 	@$(CLUSTERS) KONTIKI_CHAOS=1 SEED=$(SEED) SCENARIO=$(SCENARIO) $(TESTS) --test long_chaos -- --nocapture
 

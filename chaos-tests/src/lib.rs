@@ -1,8 +1,9 @@
 //! Clusters of real processes, driven from outside as an operator would.
 //!
-//! In: the built binary. Out: whether it does what its users are told. Nothing of the other crates
-//! is used here: what a test sees is what a user sees. `workload` makes load and keeps records (`history`),
-//! `check` judges records and knows no workload, `scenario` puts them together with faults.
+//! In: the built binary. Out: whether it does what its users are told. Nothing that is in it
+//! is used here but protocols: what a test sees is what a user sees. `workload` makes load and keeps records (`history`),
+//! `check` judges records and knows no workload, `scenario` puts them together with faults. `store` tries the
+//! store by itself, before the judge of its simulation.
 
 pub mod api;
 pub mod check;
@@ -19,4 +20,5 @@ pub mod process;
 pub mod registry;
 pub mod scenario;
 pub mod storage_driver;
+pub mod store;
 pub mod workload;

@@ -15,6 +15,8 @@ mod node_loss;
 mod one_member;
 #[path = "chaos/restored.rs"]
 mod restored;
+#[path = "chaos/store_alone.rs"]
+mod store_alone;
 
 use std::process::ExitCode;
 
@@ -66,7 +68,15 @@ fn main() -> ExitCode {
         .filter(|scenario| chosen.is_empty() || scenario.name == chosen)
         .map(|scenario| trial(scenario.name, lacking(scenario.disks), move || try_one(&scenario)))
         .collect();
+    for (name, rounds, long) in [("short-store", 1, false), ("store", store_alone::ROUNDS, true)] {
+        if chosen == name || chosen.is_empty() && long == is_long {
+            trials.push(trial(name, lacking(true), move || store_alone::no_fault_makes_the_store_lose_or_lie(rounds, seed()?)));
+        }
+    }
     if !is_long && chosen.is_empty() {
+        trials.push(trial("disks_that_lie_about_fsync_are_found", lacking(true), || {
+            store_alone::disks_that_lie_about_fsync_are_found(seed()?)
+        }));
         trials.push(trial(
             "what_was_flushed_survives_a_power_cut",
             lacking(true),

@@ -38,12 +38,13 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: [(&str, &[&str]); 17] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
     ("api", &["cel"]),
-    ("store", &["proto", "metrics"]),
+    ("store", &["proto", "metrics", "judge"]),
+    ("store/judge", &["proto"]),
     ("apiserver", &["proto", "metrics", "cel", "api", "store"]),
     ("client", &["api"]),
     ("controllers", &["metrics", "api", "client"]),
@@ -54,7 +55,7 @@ const ARROWS: [(&str, &[&str]); 16] = [
     ("deploy", &["api", "client", "kubelet"]),
     ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"]),
     ("load", &["proto", "api", "client"]),
-    ("chaos-tests", &["proto"]),
+    ("chaos-tests", &["proto", "judge"]),
 ];
 
 #[test]

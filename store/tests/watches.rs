@@ -328,6 +328,27 @@ async fn no_time_between_notes_of_progress_means_the_usual_one() {
     }
 }
 
+/// As when a client resumes its watch on a member that is behind.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_note_of_progress_takes_a_watch_back_before_its_beginning() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = alone::member_with(&folder, |options| options.watch_progress_interval = Duration::from_millis(100)).await;
+    let known = member.revision() + 2;
+    let from = |start_revision| pb::WatchCreateRequest { start_revision, progress_notify: true, ..watch("quiet", "") };
+    let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
+    for _ in 0..3 {
+        assert_eq!(stream.next().await.watch_id, 1);
+    }
+    put(&member, "other", 1).await;
+    put(&member, "other", 1).await;
+    loop {
+        let note = stream.next().await;
+        if note.watch_id == 0 {
+            return assert_eq!(note.header.unwrap().revision, known);
+        }
+    }
+}
+
 /// Two members, of which neither can lead without the other.
 async fn pair(folder: &tempfile::TempDir) -> (Running, Running) {
     let places = ["a", "b"].map(|name| (name, own_address()));

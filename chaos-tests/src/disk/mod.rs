@@ -2,7 +2,7 @@
 //!
 //! In: a folder to lie at. Out: a file system that on a power cut loses each file's and folder's unsynced changes (some
 //! of them, the last one torn), that stalls, that is full. `kill -9` proves no fsync, for the page cache survives it;
-//! this does. Invariant: what a successful fsync covered is there after any power cut.
+//! this does. Invariant: what a successful fsync covered is there after any power cut, unless the disk was told to lie.
 //! `tree` decides and knows neither kernel nor clock; `mount` answers the kernel.
 
 mod file;

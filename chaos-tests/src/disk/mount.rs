@@ -75,6 +75,11 @@ impl Disk {
         state.is_off = false;
     }
 
+    /// Every fsync succeeds and does nothing: the next power cut loses all that is written from now on.
+    pub fn lie(&self) {
+        locked(&self.shared).tree.lie();
+    }
+
     /// Lets every request wait so long.
     pub fn stall(&self, time: Duration) {
         locked(&self.shared).stalled_until = Some(Instant::now() + time);

@@ -50,6 +50,8 @@ pub struct Inode {
 pub struct Tree {
     inodes: BTreeMap<u64, Inode>,
     last: u64,
+    /// All that a disk that lies really has.
+    really: Option<BTreeMap<u64, Inode>>,
     /// Most bytes that all files together may have.
     pub capacity: Option<usize>,
 }
@@ -57,7 +59,7 @@ pub struct Tree {
 impl Default for Tree {
     fn default() -> Self {
         let root = Inode { body: Body::Folder(Folder::default()), mode: 0o755, owner: (0, 0), opened: 0 };
-        Self { inodes: BTreeMap::from([(ROOT, root)]), last: ROOT, capacity: None }
+        Self { inodes: BTreeMap::from([(ROOT, root)]), last: ROOT, really: None, capacity: None }
     }
 }
 
@@ -223,8 +225,16 @@ impl Tree {
         Ok(())
     }
 
+    /// Until the next power cut nothing more reaches the disk, whatever is synced.
+    pub fn lie(&mut self) {
+        self.really = Some(self.inodes.clone());
+    }
+
     /// What a power cut does.
     pub fn lose(&mut self, luck: &mut StdRng) {
+        if let Some(really) = self.really.take() {
+            self.inodes = really;
+        }
         for inode in self.inodes.values_mut() {
             inode.opened = 0;
             match &mut inode.body {

@@ -394,14 +394,14 @@ impl Session {
     async fn notify(&mut self) -> Result<(), Gone> {
         let (now, interval) = (Instant::now(), self.note_interval());
         let current = self.unpark();
-        // Whoever waits for a revision to come is told of those that there are.
         let reading = self.watches.iter_mut().map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
         let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
         let (mut due, mut note) = (Vec::new(), None);
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
             if watch.last_told + interval <= now {
                 watch.last_told = now;
-                due.extend((revision > 0).then_some((id, revision)));
+                // A watch that was resumed here may know more than this member: its client would go back, and hear things twice.
+                due.extend((revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)));
             }
             note = note.into_iter().chain([watch.last_told + interval]).min();
         }

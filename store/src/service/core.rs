@@ -205,6 +205,10 @@ impl Core {
         // Another leader, if there is one, knows nothing of this renewal, and ends the lease by its own time. And its end may have been
         // decided already.
         let index = self.confirm_as_leader().await?;
+        if self.leader() != Some(leader) {
+            // It was deposed while it waited for its round, which then asked the next leader, as for a follower's read.
+            return Err(Error::NotLeader);
+        }
         self.wait_applied(index).await?;
         self.stop.run_until_cancelled(self.lessor.noted(lease.ttl)).await.ok_or(Error::Stopped)?;
         let Some(lease) = self.state.lease_terms(request.id) else {

@@ -21,11 +21,12 @@ const STALL_MS: u64 = 10_000;
 const TTL: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
 
-const TRIALS: [(&str, Trial); 6] = [
+const TRIALS: [(&str, Trial); 7] = [
     ("the leader's disk stalls", a_leader_whose_disk_stalls_keeps_its_office_and_the_leases),
     ("a follower's disk stalls", a_follower_whose_disk_stalls_starts_no_election_and_renews_leases),
     ("all disks stall", leader_and_leases_outlast_a_stall_of_all_disks),
     ("a lone member's disk stalls", a_lone_member_whose_disk_stalls_renews_leases),
+    ("the leader is deposed within a renewal", a_renewal_that_a_deposed_leader_answers_is_known_to_the_next),
     ("the time of day jumps", the_time_of_day_means_nothing_to_leases),
     ("another member leads", the_next_leader_goes_on_with_the_time_that_was_noted),
 ];
@@ -91,6 +92,34 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
     }
     demand(cluster.left(leader, forsaken)? < 0, "a lease that nobody renews is still there")?;
     Ok(meanwhile)
+}
+
+/// The renewal waits behind a round of confirmation that hangs, and meanwhile its member hears of the next leader.
+fn a_renewal_that_a_deposed_leader_answers_is_known_to_the_next(root: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::start(root, 3, |_| {})?;
+    let first = cluster.leader()?;
+    let id = cluster.grant(first, 60)?;
+    let network = cluster.network.clone();
+    let set_cut = move |other, cut| [(first, other), (other, first)].map(|(from, to)| network.set_cut(from, to, cut));
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    for other in others {
+        set_cut(other, true);
+    }
+    let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
+    let next =
+        cluster.until("next leader", |cluster| others.into_iter().find(|other| cluster.handle(*other).is_ok_and(leads)))?;
+    cluster.pass(6000);
+    let (reader, holder) = (cluster.handle(first)?, cluster.handle(first)?);
+    cluster.members[first].spawn(async move {
+        drop(reader.range(pb::RangeRequest { key: "any".into(), ..Default::default() }).await);
+    });
+    cluster.pass(10);
+    cluster.ask(first, async move {
+        let (renewed, _) = futures::join!(holder.lease_keep_alive(id), async move { set_cut(next, false) });
+        renewed.map(|renewed| renewed.ttl)
+    })?;
+    let left = cluster.left(next, id)?;
+    demand(left >= 58, format_args!("{left} of 60 seconds are left after a renewal"))
 }
 
 fn the_time_of_day_means_nothing_to_leases(root: &Path) -> Result<(), String> {

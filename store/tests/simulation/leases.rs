@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_judge::wire::{key, value};
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::Handle;
 use kontiki_store::kv::Kv;
@@ -14,7 +15,6 @@ use rand::rngs::StdRng;
 use crate::check::leases::Lease;
 use crate::history::{Answer, Call, History, Key, Outcome, Step};
 use crate::trace::Trace;
-use crate::workload::{key, value};
 
 /// Keys of leases; those of other clients are smaller.
 const FIRST_KEY: Key = 1 << 16;

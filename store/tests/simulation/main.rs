@@ -7,14 +7,12 @@
 //! `simulation --known` sets up the situations in which openraft and etcd went wrong;
 //! `simulation --mutations` makes mistakes on purpose, and each must be found.
 
-mod check;
 mod clock;
 mod cluster;
 mod disk;
 mod entropy;
 mod faults;
 mod forgery;
-mod history;
 mod known;
 mod lease_trials;
 mod leases;
@@ -26,12 +24,13 @@ mod network;
 mod past;
 mod reconfiguration;
 mod runner;
-mod trace;
 mod trial;
 mod workload;
 mod world;
 
 use std::process::ExitCode;
+
+use kontiki_judge::{check, history, trace};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
+use kontiki_judge::wire::message;
 use kontiki_proto::etcdserverpb as pb;
-use kontiki_proto::mvccpb::event::EventType;
 use kontiki_store::kv::Kv;
 use kontiki_store::tls::Connection;
 use kontiki_store::{Handle, Options, Service, Surroundings};
@@ -19,12 +19,11 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-use crate::check::watch::{Event, Message, ONE_KEY, Watched};
+use crate::check::watch::{ONE_KEY, Watched};
 use crate::disk::Disk;
 use crate::history::Key;
 use crate::network::{Network, Way, host};
 use crate::trace::Trace;
-use crate::workload::{to_entry, to_key};
 
 /// What outlives a member's runs.
 pub struct Member {
@@ -257,7 +256,7 @@ async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, t
             let watched = watched.lock();
             watched.messages.last().map_or(watched.from, |message| message.revision + 1)
         };
-        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| (crate::workload::key(one), "".into()));
+        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| (kontiki_judge::wire::key(one), "".into()));
         let request = pb::WatchCreateRequest {
             key,
             range_end,
@@ -272,20 +271,4 @@ async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, t
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-}
-
-fn message(response: &pb::WatchResponse, at_ms: u64) -> Message {
-    let event = |event: &kontiki_proto::mvccpb::Event| {
-        let kv = event.kv.as_ref()?;
-        let entry = if event.r#type == EventType::Put as i32 { to_entry(kv) } else { None };
-        let previous = event.prev_kv.as_ref().and_then(to_entry);
-        Some(Event { key: to_key(&kv.key)?, entry, revision: kv.mod_revision, previous })
-    };
-    let events = response.events.iter().filter_map(event).collect();
-    let revision = match response.compact_revision {
-        0 => response.header.as_ref().map_or(0, |header| header.revision),
-        // What comes after it can be asked for again.
-        compacted => compacted - 1,
-    };
-    Message { at_ms, revision, events, compacted: response.compact_revision > 0 }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_judge::wire::{to_entry, to_key};
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::Handle;
 use kontiki_store::error::Error;
@@ -13,7 +14,6 @@ use rand::rngs::StdRng;
 
 use crate::check::past::{Look, Past};
 use crate::trace::Trace;
-use crate::workload::{to_entry, to_key};
 
 /// Reads at up to this many revisions ago.
 const BACK_MAX: i64 = 40;

@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::check::past::Past;
-use crate::check::{self, linearizability, watch};
+use crate::check::{self, linearizability};
 use crate::clock;
 use crate::disk::{Disk, Speed};
 use crate::entropy::{generator, mix};
@@ -327,15 +327,8 @@ impl World {
         let operations = self.history.operations();
         linearizability::check(&operations).map_err(|error| format!("linearizability: {error}"))?;
         let watched: Vec<_> = self.members.iter().map(|member| member.watched.lock().clone()).collect();
-        let told = watched.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
-        let past = self.past.lock().clone();
-        let truth = watch::merge(&told);
-        for (watched, told) in watched.iter().zip(&told) {
-            watch::check_against(watched, told, &truth, past.compacted)?;
-        }
-        self.members.iter().try_for_each(|member| watch::check_one_key(&member.parked.lock(), &truth))?;
-        let states = watch::check_history(&truth, &told, past.compacted)?;
-        check::past::check(&past, &states)?;
+        let parked: Vec<_> = self.members.iter().map(|member| member.parked.lock().clone()).collect();
+        check::heard(&watched, &parked, &self.past.lock())?;
         check::leases::check(&self.leases.lock(), &watched)?;
         self.check_hashes(revision)
     }

@@ -1,7 +1,8 @@
-//! What happened, line by line, and when: the same for the same seed, byte for byte.
+//! What happened, line by line, and when: in a simulation the same for the same seed, byte for byte.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -10,12 +11,19 @@ use parking_lot::Mutex;
 pub struct Trace {
     now_ms: AtomicU64,
     text: Mutex<String>,
+    begun: Option<Instant>,
 }
 
 impl Trace {
+    /// Of the real world, whose time passes by itself.
+    pub fn since(begun: Instant) -> Self {
+        Self { begun: Some(begun), ..Self::default() }
+    }
+
     /// Milliseconds since the world began.
     pub fn now_ms(&self) -> u64 {
-        self.now_ms.load(Ordering::SeqCst)
+        let passed = |begun: Instant| u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.begun.map_or_else(|| self.now_ms.load(Ordering::SeqCst), passed)
     }
 
     /// A millisecond later.

@@ -1,0 +1,161 @@
+//! Clients over gRPC, each of one member: callers, a holder of leases, and one that reads the past and compacts it.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream};
+use kontiki_judge::{
+    calls::{Seen, draw, remember},
+    check::{leases::Lease, past::Look},
+    history::{Answer, Call, Key, Step, Value},
+    wire,
+};
+use kontiki_proto::etcdserverpb::{
+    self as pb, kv_client::KvClient, lease_client::LeaseClient, request_op::Request, response_op::Response,
+};
+use rand::{Rng, rngs::StdRng};
+use tonic::{Status, transport::Channel};
+
+use super::records::{Records, reach};
+
+/// Keys of leases; those of callers are smaller.
+const FIRST_KEY: Key = 1 << 16;
+/// Some give up before a new leader is elected, and their requests may be carried out all the same.
+const PATIENCE_MS: Range<u64> = 300..3000;
+/// The store's word that a request had no effect.
+const NO_LEADER: &str = "etcdserver: no leader";
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
+/// A client of one member.
+pub struct Client {
+    pub member: usize,
+    pub channel: Channel,
+    pub records: Arc<Records>,
+    pub random: StdRng,
+}
+
+impl Client {
+    async fn pause(&mut self, ms: Range<u64>) {
+        tokio::time::sleep(Duration::from_millis(self.random.random_range(ms))).await;
+        while self.records.has_enough(self.member) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn wait_for<T>(&mut self, asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let patience = Duration::from_millis(self.random.random_range(PATIENCE_MS));
+        tokio::time::timeout(patience, Box::pin(asked)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
+    }
+
+    /// Sends a request for a call, and notes both and what became of them.
+    async fn ask(&mut self, call: &Call, request: Request) -> Option<Answer> {
+        let number = self.records.history.begin(&format!("a client of member {}", self.member), call.clone());
+        let mut kv = KvClient::new(self.channel.clone());
+        let asked = async {
+            Ok(wire::answer(match request {
+                Request::RequestPut(request) => Response::ResponsePut(kv.put(request).await?.into_inner()),
+                Request::RequestRange(request) => Response::ResponseRange(kv.range(request).await?.into_inner()),
+                Request::RequestDeleteRange(request) => {
+                    Response::ResponseDeleteRange(kv.delete_range(request).await?.into_inner())
+                }
+                Request::RequestTxn(request) => Response::ResponseTxn(kv.txn(request).await?.into_inner()),
+            }))
+        };
+        let answer = self.wait_for(asked).await;
+        match &answer {
+            Ok(answer) => self.records.history.answered(number, answer.clone()),
+            Err(status) if status.message() == NO_LEADER => self.records.history.refused(number),
+            Err(status) => self.records.history.unknown(number, status),
+        }
+        answer.ok()
+    }
+
+    /// Reads and writes.
+    pub async fn call(mut self) {
+        let mut next = Value::from(self.random.random::<u32>()) << 32;
+        let mut seen = Seen::new();
+        loop {
+            self.pause(0..40).await;
+            let call = draw(&mut self.random, &mut next, &seen);
+            if let Some(answer) = self.ask(&call, wire::question(&call)).await {
+                remember(&mut seen, &call, &answer);
+                self.records.answers[self.member].add();
+            } else {
+                self.pause(50..150).await;
+            }
+        }
+    }
+
+    /// Is granted a lease, binds a key to it, renews it for a while, and mostly lets it end.
+    pub async fn hold_leases(mut self) {
+        let mut leases = LeaseClient::new(self.channel.clone());
+        loop {
+            self.pause(50..500).await;
+            let Ok(bound) = Key::try_from(u64::from(FIRST_KEY) + self.records.grants.add()) else { return };
+            let (id, renewed_ms) = (i64::from(bound), self.records.trace.now_ms());
+            let Ok(granted) = self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await else { continue };
+            let ttl_ms = u64::try_from(granted.get_ref().ttl).unwrap_or(0) * 1000;
+            self.records.leases.lock().insert(bound, Lease { ttl_ms, renewed_ms, revoked: false });
+            // Its end is a request that nobody hears the answer of.
+            self.records.history.begin("a lease", Call { success: vec![Step::Delete(bound)], ..Call::default() });
+            let put = pb::PutRequest { key: wire::key(bound), value: wire::value(1), lease: id, ..Default::default() };
+            self.ask(&Call { success: vec![Step::Put(bound, 1)], ..Call::default() }, Request::RequestPut(put)).await;
+            for _ in 0..self.random.random_range(0..4) {
+                self.pause(50..1500).await;
+                self.renew(bound).await;
+            }
+            if self.random.random_bool(0.2) {
+                self.records.leases.lock().entry(bound).and_modify(|lease| lease.revoked = true);
+                drop(self.wait_for(leases.lease_revoke(pb::LeaseRevokeRequest { id })).await);
+            }
+        }
+    }
+
+    async fn renew(&mut self, bound: Key) {
+        let mut leases = LeaseClient::new(self.channel.clone());
+        let requests = stream::iter([pb::LeaseKeepAliveRequest { id: bound.into() }]).chain(stream::pending());
+        let begin = self.records.trace.now_ms();
+        let answer = self.wait_for(async { leases.lease_keep_alive(requests).await?.into_inner().message().await }).await;
+        if answer.is_ok_and(|answer| answer.is_some_and(|answer| answer.ttl > 0)) {
+            self.records.leases.lock().entry(bound).and_modify(|lease| lease.renewed_ms = begin);
+            self.records.renewals.add();
+        }
+    }
+
+    /// Reads the past from the member's own state, and now and then compacts it.
+    pub async fn look_back(mut self) {
+        let mut kv = KvClient::new(self.channel.clone());
+        loop {
+            self.pause(20..200).await;
+            // Only what one watcher has heard is compacted: others may lose it, but together they know every revision.
+            let heard = self.records.of_all.iter().map(reach).max().unwrap_or(0);
+            let revision = (heard - self.random.random_range(0..60)).max(1);
+            if self.random.random_bool(0.05) {
+                self.compact(revision).await;
+                continue;
+            }
+            let (key, range_end) = ("key/".into(), "key0".into());
+            let request = pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
+            let found = match self.wait_for(kv.range(request)).await {
+                Ok(answer) => Some(
+                    answer.get_ref().kvs.iter().filter_map(|kv| Some((wire::to_key(&kv.key)?, wire::to_entry(kv)?))).collect(),
+                ),
+                Err(status) if status.message() == COMPACTED => None,
+                Err(_) => continue,
+            };
+            self.records.past.lock().looks.push(Look { revision, found });
+        }
+    }
+
+    async fn compact(&mut self, revision: i64) {
+        {
+            let past = &mut *self.records.past.lock();
+            past.compacted = past.compacted.max(revision);
+        }
+        let mut kv = KvClient::new(self.channel.clone());
+        let request = pb::CompactionRequest { revision, physical: self.random.random_bool(0.5) };
+        if self.wait_for(kv.compact(request)).await.is_ok() {
+            self.records.trace.note(format_args!("compacted up to {revision}"));
+            self.records.compactions.add();
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! One member: its process, its disk and its network.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+use nix::sys::signal::Signal;
+
+use super::{
+    MEMBERS,
+    network::{Namespace, client_url, peer_url},
+};
+use crate::{disk::Disk, node::signal, process::Running};
+
+/// The state is flushed often and little of the log is kept, so that who was away gets a snapshot; quiet watches get notes.
+const SETTINGS: [&str; 3] = ["--snapshot-count=100", "--snapshot-catchup-entries=20", "--watch-progress-notify-interval=200ms"];
+
+/// A member, running or not.
+pub struct Member {
+    /// Before the disk: it is killed before that goes.
+    process: Option<Running>,
+    pub disk: Disk,
+    pub network: Namespace,
+    number: usize,
+    binary: PathBuf,
+    folder: PathBuf,
+}
+
+impl Member {
+    /// One with an empty disk, and a log beside it, in a folder.
+    pub fn new(number: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
+        let folder = root.join(format!("member-{number}"));
+        let (disk, network) = (Disk::mount(&folder)?, Namespace::of_member(number, clients)?);
+        Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), folder })
+    }
+
+    /// Starts it on what its disk has.
+    pub fn start(&mut self) -> Result<()> {
+        let (client, peer) = (client_url(self.number), peer_url(self.number));
+        let all: Vec<_> = (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
+        let log = File::options().create(true).append(true).open(self.folder.with_extension("log"))?;
+        let mut command = self.network.command(&self.binary);
+        command.args(["store", &format!("--name=member-{}", self.number), "--data-dir"]).arg(self.folder.join("data"));
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &all.join(",")]).args(SETTINGS);
+        self.process = Some(Running::start(command.stdout(log.try_clone()?).stderr(log))?);
+        Ok(())
+    }
+
+    /// `kill -9`; returns when it is gone.
+    pub fn kill(&mut self) {
+        self.process = None;
+    }
+
+    fn pid(&self) -> Result<i32> {
+        Ok(self.process.as_ref().context("the member does not run")?.0.id().try_into()?)
+    }
+
+    /// Sends it a signal.
+    pub fn signal(&self, what: Signal) -> Result<()> {
+        signal(self.pid()?, what)
+    }
+
+    /// Whether the kernel holds it still.
+    pub fn is_stopped(&self) -> Result<bool> {
+        Ok(fs::read_to_string(format!("/proc/{}/status", self.pid()?))?.contains("State:\tT"))
+    }
+
+    /// Fails if it has ended by itself, with its last words.
+    pub fn ensure_it_has_not_ended(&mut self) -> Result<()> {
+        let Some(Running(child)) = &mut self.process else { return Ok(()) };
+        let Some(status) = child.try_wait()? else { return Ok(()) };
+        let log = fs::read_to_string(self.folder.with_extension("log"))?;
+        let lines: Vec<_> = log.lines().collect();
+        bail!("member {} has ended by itself, {status}:\n{}", self.number, lines[lines.len().saturating_sub(10)..].join("\n"))
+    }
+}

@@ -1,0 +1,105 @@
+//! Network namespaces on one bridge. They have no names: they go with the test, however it ends.
+
+use std::{ffi::OsStr, fs::File, os::fd::AsRawFd, process::Command};
+
+use anyhow::{Context, Result, anyhow};
+use nix::sched::{CloneFlags, setns, unshare};
+
+use super::faults::Cut;
+use crate::cluster::text;
+
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+
+fn address(member: usize) -> String {
+    format!("10.90.0.{}", 11 + member)
+}
+
+/// Where a member answers clients.
+pub fn client_url(member: usize) -> String {
+    format!("http://{}:{CLIENT_PORT}", address(member))
+}
+
+/// Where it answers the others.
+pub fn peer_url(member: usize) -> String {
+    format!("http://{}:{PEER_PORT}", address(member))
+}
+
+/// A network namespace.
+pub struct Namespace(File);
+
+impl Namespace {
+    fn new() -> Result<Self> {
+        let make = || -> Result<Self> {
+            unshare(CloneFlags::CLONE_NEWNET).context("make a network namespace")?;
+            Ok(Self(File::open("/proc/thread-self/ns/net")?))
+        };
+        std::thread::spawn(make).join().map_err(|_| anyhow!("no network namespace"))?
+    }
+
+    /// That of the clients, with the bridge.
+    pub fn of_clients() -> Result<Self> {
+        let own = Self::new()?;
+        own.run("ip link add members up type bridge")?;
+        own.run("ip address add 10.90.0.1/24 dev members")?;
+        Ok(own)
+    }
+
+    /// That of a member, joined to the bridge.
+    pub fn of_member(member: usize, clients: &Self) -> Result<Self> {
+        let own = Self::new()?;
+        clients.run(&format!("ip link add member{member} up master members type veth peer name eth0 netns {}", own.path()))?;
+        own.run(&format!("ip address add {}/24 dev eth0", address(member)))?;
+        own.run("ip link set eth0 up")?;
+        own.run("ip link set lo up")?;
+        Ok(own)
+    }
+
+    fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+    }
+
+    /// Moves this thread into it, and with it all that the thread starts.
+    pub fn enter(&self) -> Result<()> {
+        setns(&self.0, CloneFlags::CLONE_NEWNET).context("enter a network namespace")
+    }
+
+    /// A program that runs in it.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", self.path())).arg(program);
+        command
+    }
+
+    fn run(&self, line: &str) -> Result<String> {
+        let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
+        text(&self.command(program).args(arguments.split(' ')).output().context("run nsenter")?).with_context(|| line.to_owned())
+    }
+
+    /// Drops packets between members. Clients still reach all: one that is cut off must not tell them what is old.
+    pub fn cut(&self, cut: Cut) -> Result<()> {
+        let dropped: &[(&str, &str)] = match cut {
+            Cut::Inbound => &[("inbound", "dport")],
+            Cut::Outbound => &[("outbound", "dport")],
+            Cut::Both => &[("inbound", "dport"), ("inbound", "sport"), ("outbound", "dport"), ("outbound", "sport")],
+        };
+        let mut lines = vec!["add table inet chaos".to_owned()];
+        for (chain, hook) in [("inbound", "input"), ("outbound", "output")] {
+            lines.push(format!("add chain inet chaos {chain} {{ type filter hook {hook} priority 0; }}"));
+        }
+        lines.extend(
+            dropped.iter().map(|(chain, port)| format!("add rule inet chaos {chain} tcp {port} {PEER_PORT} counter drop")),
+        );
+        self.run(&format!("nft {}", lines.join("; "))).map(drop)
+    }
+
+    /// Whether the cut has cost a packet.
+    pub fn has_dropped(&self) -> Result<bool> {
+        Ok(self.run("nft list table inet chaos")?.split("counter packets ").skip(1).any(|count| !count.starts_with('0')))
+    }
+
+    /// Ends the cut.
+    pub fn mend(&self) -> Result<()> {
+        self.run("nft delete table inet chaos").map(drop)
+    }
+}

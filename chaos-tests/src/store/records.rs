@@ -1,0 +1,125 @@
+//! All that clients were told, and its judgement.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+use kontiki_judge::{
+    check::{self, leases::Lease, linearizability, past::Past, unanswered, watch::Watched},
+    history::{History, Key},
+    trace::Trace,
+};
+use parking_lot::Mutex;
+
+use super::MEMBERS;
+
+/// How often something has happened.
+#[derive(Default)]
+pub struct Count(AtomicU64);
+
+impl Count {
+    /// Once more; returns how often before.
+    pub fn add(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::SeqCst)
+    }
+
+    /// How often.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+/// The records of a run.
+pub struct Records {
+    pub trace: Arc<Trace>,
+    pub history: History,
+    pub leases: Mutex<BTreeMap<Key, Lease>>,
+    pub past: Mutex<Past>,
+    /// Watchers of all keys,
+    pub of_all: [Mutex<Watched>; MEMBERS],
+    /// and of one.
+    pub of_one_key: [Mutex<Watched>; MEMBERS],
+    /// Answers of each member to reads and writes.
+    pub answers: [Count; MEMBERS],
+    /// Where it is set, the clients of a member rest once it has given so many.
+    pub enough: Mutex<Option<[u64; MEMBERS]>>,
+    /// Leases that were asked for.
+    pub grants: Count,
+    /// Renewals that were answered.
+    pub renewals: Count,
+    /// Compactions that were answered.
+    pub compactions: Count,
+}
+
+/// The revision up to which a watcher has been told everything.
+pub fn reach(watched: &Mutex<Watched>) -> i64 {
+    let watched = watched.lock();
+    watched.messages.last().map_or(watched.from - 1, |message| message.revision)
+}
+
+impl Records {
+    /// Empty ones.
+    pub fn new() -> Self {
+        let trace = Arc::new(Trace::since(Instant::now()));
+        let watchers = |keys: &str| {
+            std::array::from_fn(|number| {
+                Mutex::new(Watched { name: format!("watcher {number} of {keys}"), from: 2, messages: vec![] })
+            })
+        };
+        Self {
+            history: History::new(trace.clone()),
+            trace,
+            leases: Mutex::default(),
+            past: Mutex::default(),
+            of_all: watchers("all keys"),
+            of_one_key: watchers("one key"),
+            answers: Default::default(),
+            enough: Mutex::default(),
+            grants: Count::default(),
+            renewals: Count::default(),
+            compactions: Count::default(),
+        }
+    }
+
+    /// Whether the clients of a member rest.
+    pub fn has_enough(&self, member: usize) -> bool {
+        self.enough.lock().is_some_and(|enough| self.answers[member].get() >= enough[member])
+    }
+
+    /// How often each thing has happened without which a check would have nothing to judge.
+    pub fn counts(&self) -> [(&'static str, u64); 6] {
+        let leases = self.leases.lock().clone();
+        let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {
+            let of = |watched: &Watched| watched.messages.iter().flat_map(|message| message.events.clone()).collect::<Vec<_>>();
+            watchers.iter().flat_map(|watched| of(&watched.lock())).collect()
+        };
+        let of_all = events(&self.of_all);
+        let ran_out = |key: &&Key| of_all.iter().any(|event| event.key == **key && event.entry.is_none());
+        let ended = leases.iter().filter(|(_, lease)| !lease.revoked).map(|(key, _)| key).filter(ran_out).count();
+        let looks = self.past.lock().looks.iter().filter(|look| look.found.is_some()).count();
+        [
+            ("events with a previous value", of_all.iter().filter(|event| event.previous.is_some()).count() as u64),
+            ("events of one key", events(&self.of_one_key).len() as u64),
+            ("renewals", self.renewals.get()),
+            ("leases that ran out", ended as u64),
+            ("reads of the past", looks as u64),
+            ("compactions", self.compactions.get()),
+        ]
+    }
+
+    /// Runs the checks, once watchers have heard of all that was answered.
+    pub fn judge(&self) -> Result<(), String> {
+        let copy =
+            |watchers: &[Mutex<Watched>]| -> Vec<Watched> { watchers.iter().map(|watched| watched.lock().clone()).collect() };
+        let of_all = copy(&self.of_all);
+        let truth = check::heard(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
+        let settled = unanswered::settle(&self.history.operations(), &truth);
+        settled.and_then(|settled| linearizability::check(&settled)).map_err(|error| format!("linearizability: {error}"))?;
+        check::leases::check(&self.leases.lock(), &of_all)
+    }
+}

@@ -1,0 +1,224 @@
+//! A run: clients begin, one fault follows the other, the members agree, the records are judged.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use kontiki_judge::check::copies;
+use kontiki_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use nix::sys::signal::Signal;
+use rand::{SeedableRng, rngs::StdRng};
+use tokio::{runtime::Runtime, task::JoinSet};
+use tonic::{
+    Response, Status,
+    transport::{Channel, Endpoint},
+};
+
+use super::{
+    MEMBERS,
+    clients::Client,
+    faults::{Fault, Step},
+    member::Member,
+    network::{Namespace, client_url},
+    records::{Records, reach},
+    watchers::watch,
+};
+use crate::cluster::eventually;
+
+/// How long anything may take that must happen.
+const DEADLINE: Duration = Duration::from_secs(120);
+/// How long a member is waited for before it is asked again.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Callers of each member.
+const CALLERS: usize = 2;
+/// Revisions, and answers of one member, that show that work goes on: more than can have been under way.
+const REVISIONS: i64 = 30;
+const ANSWERS: u64 = 30;
+
+/// How a run has ended.
+pub struct Outcome {
+    /// What a check has found.
+    pub finding: Option<String>,
+    /// How much there was to judge.
+    pub summary: String,
+}
+
+/// Runs the steps; it is an error if the cluster does not get over one. The members' logs and the `trace` are left in `folder`.
+pub fn run(binary: &Path, folder: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
+    let records = Arc::new(Records::new());
+    // On a thread of its own, which stays in the clients' network.
+    let ran = std::thread::scope(|scope| scope.spawn(|| World::new(binary, folder, records.clone())?.live(steps, seed)).join());
+    std::fs::write(folder.join("trace"), records.trace.text())?;
+    ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+struct World {
+    runtime: Runtime,
+    members: Vec<Member>,
+    endpoints: Vec<Endpoint>,
+    records: Arc<Records>,
+}
+
+impl World {
+    fn new(binary: &Path, folder: &Path, records: Arc<Records>) -> Result<Self> {
+        let network = Namespace::of_clients()?;
+        network.enter()?;
+        let members = (0..MEMBERS).map(|number| Member::new(number, binary, folder, &network)).collect::<Result<_>>()?;
+        let endpoints = (0..MEMBERS).map(|number| Endpoint::from_shared(client_url(number))).collect::<Result<_, _>>()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        Ok(Self { runtime, members, endpoints, records })
+    }
+
+    fn live(mut self, steps: &[Step], seed: u64) -> Result<Outcome> {
+        self.members.iter_mut().try_for_each(Member::start)?;
+        let (mut clients, mut watchers) = self.begin(seed);
+        self.until_all_serve()?;
+        for step in steps {
+            self.suffer(step).and_then(|()| self.until_all_serve()).with_context(|| format!("{step:?}"))?;
+        }
+        for (place, (what, _)) in self.records.counts().into_iter().enumerate() {
+            self.until(&format!("there are {what}"), |world| Ok(world.records.counts()[place].1 > 0))?;
+        }
+        self.runtime.block_on(clients.shutdown());
+        let (revision, hashes) = self.find("the members agree", |world| Ok(world.agreed()))?;
+        self.until("every watcher has heard everything", |world| {
+            Ok(world.records.of_all.iter().chain(&world.records.of_one_key).all(|watched| reach(watched) >= revision))
+        })?;
+        self.runtime.block_on(watchers.shutdown());
+        let finding = self.records.judge().and_then(|()| copies::check_hashes(&hashes, revision)).err();
+        let operations = self.records.history.operations();
+        let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
+        let counts = self.records.counts().map(|(what, count)| format!("{count} {what}")).join(", ");
+        let requests = format!("{answered} of {} requests answered", operations.len());
+        Ok(Outcome { finding, summary: format!("{} faults, {requests}, revision {revision}, {counts}", steps.len()) })
+    }
+
+    /// A connection that is made when it is needed, again and again.
+    fn channel(&self, member: usize) -> Channel {
+        let _within = self.runtime.enter();
+        self.endpoints[member].connect_lazy()
+    }
+
+    /// Starts clients and watchers.
+    fn begin(&self, seed: u64) -> (JoinSet<()>, JoinSet<()>) {
+        let _within = self.runtime.enter();
+        let mut luck = StdRng::seed_from_u64(seed);
+        let mut random = || StdRng::from_rng(&mut luck);
+        let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
+        for member in 0..MEMBERS {
+            let mut client = || Client { member, channel: self.channel(member), records: self.records.clone(), random: random() };
+            for _ in 0..CALLERS {
+                clients.spawn(client().call());
+            }
+            clients.spawn(client().hold_leases());
+            clients.spawn(client().look_back());
+            for one_key in [false, true] {
+                let channels = std::array::from_fn(|member| self.channel(member));
+                watchers.spawn(watch(self.records.clone(), member, one_key, channels, random()));
+            }
+        }
+        (clients, watchers)
+    }
+
+    /// Makes a fault, holds it until it has had its effect, and ends it.
+    fn suffer(&mut self, step: &Step) -> Result<()> {
+        let leader = self.find("a member leads", |world| Ok(world.leader()))?;
+        let hit = (leader + step.after_leader) % MEMBERS;
+        self.records.trace.note(format_args!("fault {step:?} at member {hit}"));
+        match step.fault {
+            Fault::Kill => {
+                self.members[hit].kill();
+                self.hold(step)?;
+                self.members[hit].start()
+            }
+            Fault::PowerCut => {
+                cut_power(&mut self.members[hit..=hit], step.seed);
+                self.hold(step)?;
+                self.members[hit].start()
+            }
+            Fault::PowerCutOfAll | Fault::PowerCutOfLyingDisks => {
+                if step.fault == Fault::PowerCutOfLyingDisks {
+                    self.members.iter().for_each(|member| member.disk.lie());
+                }
+                self.hold(step)?;
+                cut_power(&mut self.members, step.seed);
+                self.members.iter_mut().try_for_each(Member::start)
+            }
+            Fault::Pause => {
+                self.members[hit].signal(Signal::SIGSTOP)?;
+                self.until("the member stands still", |world| world.members[hit].is_stopped())?;
+                self.hold(step)?;
+                self.members[hit].signal(Signal::SIGCONT)
+            }
+            Fault::CutOff(cut) => {
+                self.members[hit].network.cut(cut)?;
+                self.until("packets are dropped", |world| world.members[hit].network.has_dropped())?;
+                self.hold(step)?;
+                self.members[hit].network.mend()
+            }
+        }
+    }
+
+    /// Where the leader is gone, writes need a new one.
+    fn hold(&mut self, step: &Step) -> Result<()> {
+        self.until_writes_go_on()?;
+        std::thread::sleep(step.longer);
+        self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended)
+    }
+
+    fn until_writes_go_on(&mut self) -> Result<()> {
+        let wanted = self.records.history.last_revision() + REVISIONS;
+        self.until("writes are acknowledged", |world| Ok(world.records.history.last_revision() >= wanted))
+    }
+
+    fn until_all_serve(&mut self) -> Result<()> {
+        self.records.trace.note(format_args!("everything is whole"));
+        // Who has answered rests: on a slow machine, one that is behind would otherwise need one snapshot after the other.
+        *self.records.enough.lock() = Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
+        for member in 0..MEMBERS {
+            self.until(&format!("member {member} answers"), |world| Ok(world.records.has_enough(member)))?;
+        }
+        *self.records.enough.lock() = None;
+        self.until_writes_go_on()
+    }
+
+    fn until(&mut self, what: &str, holds: impl Fn(&Self) -> Result<bool>) -> Result<()> {
+        self.find(what, |world| Ok(holds(world)?.then_some(())))
+    }
+
+    /// Waits for something, but not once a member has given up.
+    fn find<T>(&mut self, what: &str, look: impl Fn(&Self) -> Result<Option<T>>) -> Result<T> {
+        eventually(DEADLINE, what, || match self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended) {
+            Ok(()) => Ok(look(self)?.map(Ok)),
+            Err(ended) => Ok(Some(Err(ended))),
+        })?
+    }
+
+    /// What each member says to a question about itself.
+    fn ask_all<T>(&self, ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>) -> Vec<Option<T>> {
+        let one = async |member| tokio::time::timeout(PATIENCE, ask(MaintenanceClient::new(self.channel(member)))).await;
+        (0..MEMBERS).map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner())).collect()
+    }
+
+    fn leader(&self) -> Option<usize> {
+        let leads = |status: &pb::StatusResponse| status.header.as_ref().is_some_and(|header| header.member_id == status.leader);
+        let told = self.ask_all(async |mut member| member.status(pb::StatusRequest {}).await);
+        told.iter().position(|status| status.as_ref().is_some_and(leads))
+    }
+
+    /// The revision that all have come to, with their hashes. A compaction changes the hash but no revision.
+    fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
+        let told = self.ask_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
+        let revisions: Vec<_> = told.iter().map(|hashed| Some(hashed.as_ref()?.hash_revision)).collect();
+        let revision = copies::agreed(&revisions, self.records.history.last_revision())?;
+        copies::same(&told, |hashed| hashed.compact_revision).then_some((revision, told))
+    }
+}
+
+/// Nothing is written after the power has failed, and no disk works again before its member is gone.
+fn cut_power(members: &mut [Member], seed: u64) {
+    members.iter().for_each(|member| member.disk.power_off());
+    members.iter_mut().for_each(Member::kill);
+    for (number, member) in (0..).zip(members) {
+        member.disk.power_on(seed.wrapping_add(number));
+    }
+}

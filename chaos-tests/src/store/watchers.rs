@@ -1,0 +1,53 @@
+//! Watchers over gRPC. They go from member to member, also to one that is behind, and resume where they were told that they are.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream};
+use kontiki_judge::{
+    check::watch::{ONE_KEY, Watched},
+    trace::Trace,
+    wire,
+};
+use kontiki_proto::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
+use parking_lot::Mutex;
+use rand::{Rng, rngs::StdRng};
+use tonic::{Status, transport::Channel};
+
+use super::{
+    MEMBERS,
+    records::{Records, reach},
+};
+
+/// One of the watchers of all keys, or of one.
+pub async fn watch(records: Arc<Records>, number: usize, one_key: bool, members: [Channel; MEMBERS], mut random: StdRng) {
+    let (watched, key, range_end) = if one_key {
+        (&records.of_one_key[number], wire::key(ONE_KEY), "".into())
+    } else {
+        (&records.of_all[number], "key/".into(), "key0".into())
+    };
+    let wanted = pb::WatchCreateRequest { key, range_end, prev_kv: true, progress_notify: true, ..Default::default() };
+    loop {
+        let member = random.random_range(0..MEMBERS);
+        let request = pb::WatchCreateRequest { start_revision: reach(watched) + 1, ..wanted.clone() };
+        records.trace.note(format_args!("{} resumes at {} on member {member}", watched.lock().name, request.start_revision));
+        let stay = Duration::from_millis(random.random_range(500..3000));
+        // However it ends, it goes on elsewhere.
+        drop(tokio::time::timeout(stay, Box::pin(listen(members[member].clone(), request, watched, &records.trace))).await);
+        tokio::time::sleep(Duration::from_millis(random.random_range(0..100))).await;
+    }
+}
+
+async fn listen(member: Channel, request: pb::WatchCreateRequest, watched: &Mutex<Watched>, trace: &Trace) -> Result<(), Status> {
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
+    let mut responses = WatchClient::new(member).watch(stream::iter([create]).chain(stream::pending())).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        // The beginning of a watch, and its end for another reason than compaction, name a revision and promise nothing.
+        if !response.created && !response.canceled || response.compact_revision > 0 {
+            watched.lock().messages.push(wire::message(&response, trace.now_ms()));
+        }
+        if response.canceled {
+            break;
+        }
+    }
+    Ok(())
+}

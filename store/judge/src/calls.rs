@@ -1,0 +1,57 @@
+//! What a client asks next: reads, writes and transactions on a few keys.
+
+use std::collections::BTreeMap;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use crate::history::{Answer, Call, Key, Outcome, Step, Value};
+
+/// How many keys there are.
+const KEYS: Key = 5;
+
+/// What a client saw last of each key: the revision that wrote it; 0 if it was not there.
+pub type Seen = BTreeMap<Key, i64>;
+
+/// A request; what it writes are the values after `next`.
+pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
+    let mut fresh = || {
+        *next += 1;
+        *next
+    };
+    let key = random.random_range(0..KEYS);
+    let other = (key + random.random_range(1..KEYS)) % KEYS;
+    let last = |key: Key| seen.get(&key).copied().unwrap_or(0);
+    let single = |step| Call { success: vec![step], ..Call::default() };
+    match random.random_range(0..10) {
+        0..=2 => single(Step::Put(key, fresh())),
+        3..=4 => single(Step::Get(key)),
+        5 => single(Step::Delete(key)),
+        6..=7 => Call {
+            transaction: true,
+            compares: vec![(key, last(key))],
+            success: vec![Step::Put(key, fresh()), Step::Get(other)],
+            failure: vec![Step::Get(key)],
+        },
+        8 => Call {
+            transaction: true,
+            compares: vec![(key, last(key)), (other, last(other))],
+            success: vec![Step::Put(key, fresh()), Step::Put(other, fresh())],
+            failure: vec![Step::Delete(key), Step::Get(other)],
+        },
+        _ => Call { transaction: true, success: (0..KEYS).map(Step::Get).collect(), ..Call::default() },
+    }
+}
+
+/// Notes what an answer has shown.
+pub fn remember(seen: &mut Seen, call: &Call, answer: &Answer) {
+    let steps = if answer.succeeded { &call.success } else { &call.failure };
+    for (step, outcome) in steps.iter().zip(&answer.outcomes) {
+        match (step, outcome) {
+            (Step::Put(key, _), _) => drop(seen.insert(*key, answer.revision)),
+            (Step::Delete(key), _) => drop(seen.remove(key)),
+            (Step::Get(key), Outcome::Got(found)) => drop(seen.insert(*key, found.map_or(0, |entry| entry.modified))),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! What must hold, whatever the workload did and whatever broke. In comes what was observed; out
+//! comes a sentence about what is wrong. Nothing here knows of members, disks or networks.
+
+pub mod copies;
+pub mod leases;
+pub mod linearizability;
+pub mod model;
+pub mod past;
+pub mod unanswered;
+pub mod watch;
+
+use self::past::Past;
+use self::watch::{Truth, Watched};
+
+/// Checks watchers of all keys and of one, each by itself and against each other, and reads of the past against them.
+/// Returns what they say happened.
+pub fn heard(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<Truth, String> {
+    let told = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
+    let truth = watch::merge(&told);
+    for (watched, told) in of_all.iter().zip(&told) {
+        watch::check_against(watched, told, &truth, past.compacted)?;
+    }
+    of_one_key.iter().try_for_each(|watched| watch::check_one_key(watched, &truth))?;
+    let states = watch::check_history(&truth, &told, past.compacted)?;
+    past::check(past, &states)?;
+    Ok(truth)
+}

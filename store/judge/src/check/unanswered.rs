@@ -1,0 +1,169 @@
+//! What became of requests that nobody answered, told by what watchers heard.
+//!
+//! They are the only choices that the search for an order has, and with hundreds of them it may never end. Here each gets the
+//! answer that it must have had, or is left out; the search then goes one way, in steps as many as the requests.
+//! Watchers only make the proposal: an order that is found with it is an order of the history as it was.
+
+use std::collections::BTreeMap;
+
+use super::model::Model;
+use super::watch::{Event, Truth};
+use crate::history::{Key, Operation, Outcome, Step, Value};
+
+/// The history with an answer to every request that counts. `truth` has no gap, and reaches as far as any answer.
+pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, String> {
+    let (mut settled, mut open): (Vec<_>, Vec<_>) = history.iter().cloned().partition(|operation| operation.end.is_some());
+    let writers: BTreeMap<i64, &Operation> =
+        history.iter().filter_map(|operation| Some((written(operation)?, operation))).collect();
+    let puts: BTreeMap<(Key, Value), i64> =
+        truth.values().flatten().filter_map(|event| Some(((event.key, event.entry?.value), event.revision))).collect();
+    let (mut model, mut last_begin) = (Model::default(), 0);
+    for (revision, events) in truth {
+        let wanted = after(&model, *revision, events);
+        let fits = |operation: &Operation| {
+            let mut tried = model.clone();
+            let answer = tried.run(&operation.call);
+            (tried == wanted).then_some(answer)
+        };
+        if let Some(writer) = writers.get(revision) {
+            fits(writer).ok_or_else(|| format!("watchers heard {events:?} where there was {writer:?}"))?;
+            last_begin = last_begin.max(writer.begin);
+        } else {
+            // Values are written once, so that only removals can be taken for each other: of these the earliest will do.
+            let mut free = open.iter().enumerate().filter(|(_, operation)| may_have_made(operation, events, &puts));
+            let found = free.find_map(|(place, operation)| Some((place, fits(operation)?)));
+            let (place, answer) = found.ok_or_else(|| format!("watchers heard {events:?}, which nobody asked for"))?;
+            let Operation { call, begin, .. } = open.remove(place);
+            // It comes after the writers of earlier revisions anyway; so the search does not carry it along until then.
+            settled.push(Operation { call, begin: begin.max(last_begin), end: Some((u64::MAX, answer)) });
+        }
+        model = wanted;
+    }
+    Ok(settled)
+}
+
+/// The revision that a request made, as its answer says.
+fn written(operation: &Operation) -> Option<i64> {
+    let (_, answer) = operation.end.as_ref()?;
+    answer.outcomes.iter().any(|outcome| matches!(outcome, Outcome::Put | Outcome::Deleted(1..))).then_some(answer.revision)
+}
+
+fn after(model: &Model, revision: i64, events: &[Event]) -> Model {
+    let mut entries = model.entries.clone();
+    for event in events {
+        match event.entry {
+            Some(entry) => drop(entries.insert(event.key, entry)),
+            None => drop(entries.remove(&event.key)),
+        }
+    }
+    Model { revision, entries }
+}
+
+/// Whether it writes a key of these events, and none of its values was heard of at another revision.
+fn may_have_made(operation: &Operation, events: &[Event], puts: &BTreeMap<(Key, Value), i64>) -> bool {
+    let Some(event) = events.first() else { return false };
+    let steps = || operation.call.success.iter().chain(&operation.call.failure);
+    let is_elsewhere = |key, value| puts.get(&(key, value)).is_some_and(|revision| *revision != event.revision);
+    steps().any(|step| matches!(step, Step::Put(key, _) | Step::Delete(key) if *key == event.key))
+        && !steps().any(|step| matches!(step, Step::Put(key, value) if is_elsewhere(*key, *value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::linearizability;
+    use crate::history::Call;
+
+    /// A store with one key, its clients and a watcher.
+    #[derive(Default)]
+    struct Story {
+        model: Model,
+        clock: u64,
+        history: Vec<Operation>,
+        truth: Truth,
+    }
+
+    fn single(step: Step) -> Call {
+        Call { success: vec![step], ..Call::default() }
+    }
+
+    impl Story {
+        fn asked(&mut self, call: Call) {
+            self.clock += 2;
+            self.history.push(Operation { call, begin: self.clock, end: None });
+        }
+
+        fn done(&mut self, call: &Call) -> crate::history::Answer {
+            let previous = self.model.entries.get(&0).copied();
+            let answer = self.model.run(call);
+            let event = Event { key: 0, entry: self.model.entries.get(&0).copied(), revision: answer.revision, previous };
+            self.truth.extend((event.entry != previous).then(|| (answer.revision, vec![event])));
+            answer
+        }
+
+        fn answered(&mut self, call: Call) {
+            self.clock += 2;
+            let end = Some((self.clock + 1, self.done(&call)));
+            self.history.push(Operation { call, begin: self.clock, end });
+        }
+
+        fn judged(&self) -> Result<(), String> {
+            linearizability::check(&settle(&self.history, &self.truth)?)
+        }
+    }
+
+    /// The search alone would try every choice of a hundred among three hundred before it refuses.
+    #[test]
+    fn a_stale_read_is_found_behind_hundreds_of_requests_without_an_answer() {
+        let mut story = Story::default();
+        (0..300).for_each(|_| story.asked(single(Step::Delete(0))));
+        for value in 0..100 {
+            story.answered(single(Step::Put(0, value)));
+            story.done(&single(Step::Delete(0)));
+        }
+        let stale = story.model.clone();
+        story.answered(single(Step::Put(0, 100)));
+        assert_eq!(story.judged(), Ok(()));
+        story.model = stale;
+        story.answered(single(Step::Get(0)));
+        assert!(story.judged().is_err());
+    }
+
+    #[test]
+    fn a_request_whose_value_is_heard_later_is_not_used_up_for_a_removal() {
+        let mut story = Story::default();
+        let either =
+            Call { transaction: true, compares: vec![(0, 0)], success: vec![Step::Put(0, 2)], failure: vec![Step::Delete(0)] };
+        story.answered(single(Step::Put(0, 1)));
+        story.asked(either.clone());
+        story.asked(single(Step::Delete(0)));
+        story.done(&single(Step::Delete(0)));
+        story.done(&either);
+        story.answered(single(Step::Get(0)));
+        assert_eq!(story.judged(), Ok(()));
+    }
+
+    #[test]
+    fn a_write_is_refused_that_nobody_had_asked_for_when_it_was_read() {
+        let mut story = Story::default();
+        story.done(&single(Step::Put(0, 1)));
+        story.answered(single(Step::Get(0)));
+        assert!(story.judged().is_err(), "never asked for");
+        story.asked(single(Step::Put(0, 1)));
+        assert!(story.judged().is_err(), "asked for afterwards");
+    }
+
+    #[test]
+    fn a_write_is_refused_that_was_done_twice_or_heard_otherwise_than_it_was_answered() {
+        let mut story = Story::default();
+        story.asked(single(Step::Put(0, 1)));
+        story.done(&single(Step::Put(0, 1)));
+        assert_eq!(story.judged(), Ok(()));
+        story.done(&single(Step::Put(0, 1)));
+        assert!(story.judged().is_err(), "twice");
+        let mut story = Story::default();
+        story.answered(single(Step::Put(0, 1)));
+        story.history[0].call = single(Step::Put(0, 2));
+        assert!(story.judged().is_err(), "another value");
+    }
+}

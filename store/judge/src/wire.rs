@@ -1,0 +1,102 @@
+//! Requests and answers of a history as etcd's messages, and back.
+
+use bytes::Bytes;
+use kontiki_proto::etcdserverpb::{self as pb, compare, request_op::Request, response_op::Response};
+use kontiki_proto::mvccpb::{KeyValue, event::EventType};
+
+use crate::check::watch::{Event, Message};
+use crate::history::{Answer, Call, Entry, Key, Outcome, Step, Value};
+
+/// The bytes of a key.
+pub fn key(key: Key) -> Bytes {
+    format!("key/{key}").into()
+}
+
+/// A stored key; none if it is no key of the workload.
+pub fn to_key(bytes: &[u8]) -> Option<Key> {
+    std::str::from_utf8(bytes.strip_prefix(b"key/")?).ok()?.parse().ok()
+}
+
+/// The bytes of a value.
+pub fn value(value: Value) -> Bytes {
+    value.to_string().into()
+}
+
+/// A stored version.
+pub fn to_entry(kv: &KeyValue) -> Option<Entry> {
+    let value = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
+    Some(Entry { value, created: kv.create_revision, modified: kv.mod_revision, version: kv.version })
+}
+
+/// What goes out for a call.
+pub fn question(call: &Call) -> Request {
+    match call.success.first() {
+        Some(step) if !call.transaction => request(step),
+        _ => Request::RequestTxn(transaction(call)),
+    }
+}
+
+/// What a response says.
+pub fn answer(response: Response) -> Answer {
+    let revision = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
+    let revision = match response {
+        Response::ResponsePut(ref answer) => revision(&answer.header),
+        Response::ResponseRange(ref answer) => revision(&answer.header),
+        Response::ResponseDeleteRange(ref answer) => revision(&answer.header),
+        Response::ResponseTxn(answer) => {
+            let outcomes = answer.responses.into_iter().filter_map(|response| outcome(response.response?)).collect();
+            return Answer { revision: revision(&answer.header), succeeded: answer.succeeded, outcomes };
+        }
+    };
+    Answer { revision, succeeded: true, outcomes: outcome(response).into_iter().collect() }
+}
+
+fn transaction(call: &Call) -> pb::TxnRequest {
+    let condition = |(of, revision): &(Key, i64)| pb::Compare {
+        result: compare::CompareResult::Equal as i32,
+        target: compare::CompareTarget::Mod as i32,
+        key: key(*of),
+        target_union: Some(compare::TargetUnion::ModRevision(*revision)),
+        ..Default::default()
+    };
+    let branch = |steps: &[Step]| steps.iter().map(|step| pb::RequestOp { request: Some(request(step)) }).collect();
+    pb::TxnRequest {
+        compare: call.compares.iter().map(condition).collect(),
+        success: branch(&call.success),
+        failure: branch(&call.failure),
+    }
+}
+
+fn request(step: &Step) -> Request {
+    match step {
+        Step::Put(to, new) => Request::RequestPut(pb::PutRequest { key: key(*to), value: value(*new), ..Default::default() }),
+        Step::Delete(of) => Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key(*of), ..Default::default() }),
+        Step::Get(of) => Request::RequestRange(pb::RangeRequest { key: key(*of), ..Default::default() }),
+    }
+}
+
+fn outcome(response: Response) -> Option<Outcome> {
+    match response {
+        Response::ResponsePut(_) => Some(Outcome::Put),
+        Response::ResponseDeleteRange(answer) => Some(Outcome::Deleted(answer.deleted)),
+        Response::ResponseRange(answer) => Some(Outcome::Got(answer.kvs.first().and_then(to_entry))),
+        Response::ResponseTxn(_) => None,
+    }
+}
+
+/// What a watcher is told by a response with events, a note of progress, or the end of a watch that was compacted.
+pub fn message(response: &pb::WatchResponse, at_ms: u64) -> Message {
+    let event = |event: &kontiki_proto::mvccpb::Event| {
+        let kv = event.kv.as_ref()?;
+        let entry = if event.r#type == EventType::Put as i32 { to_entry(kv) } else { None };
+        let previous = event.prev_kv.as_ref().and_then(to_entry);
+        Some(Event { key: to_key(&kv.key)?, entry, revision: kv.mod_revision, previous })
+    };
+    let events = response.events.iter().filter_map(event).collect();
+    let revision = match response.compact_revision {
+        0 => response.header.as_ref().map_or(0, |header| header.revision),
+        // What comes after it can be asked for again.
+        compacted => compacted - 1,
+    };
+    Message { at_ms, revision, events, compacted: response.compact_revision > 0 }
+}
