@@ -336,6 +336,7 @@ async fn no_note_of_progress_takes_a_watch_back_before_its_beginning() {
     let known = member.revision() + 2;
     let from = |start_revision| pb::WatchCreateRequest { start_revision, progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
+    stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     for _ in 0..3 {
         assert_eq!(stream.next().await.watch_id, 1);
     }

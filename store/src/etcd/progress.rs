@@ -25,9 +25,10 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// A watch begins that has nothing to hear up to `position`.
+    /// A watch begins that has nothing to hear up to `position`. Its client may have heard of that much from another member, and
+    /// would go back if it were told less.
     pub(super) fn begin(&mut self, id: i64, position: i64) {
-        self.watches.insert(id, Reach { position, told: 0 });
+        self.watches.insert(id, Reach { position, told: position });
     }
 
     /// A watch has ended.
@@ -59,8 +60,7 @@ impl Progress {
         self.asked.is_some()
     }
 
-    /// The answer, once there is one. `current` is the store's revision: a watch that begins later has nothing to
-    /// hear until then.
+    /// The answer, once there is one. `current` is the store's revision, beyond which nothing is told.
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {
         let asked = self.asked?;
         let slowest = self.watches.values().map(|reach| reach.position).min().map_or(current, |slowest| slowest.min(current));
@@ -90,7 +90,8 @@ mod tests {
     fn progress_is_that_of_the_slowest_watch() {
         let mut progress = asked(20);
         progress.begin(1, 10);
-        progress.begin(2, 30);
+        progress.begin(2, 10);
+        progress.reach(2, 30);
         assert_eq!(progress.answer(30), None, "one watch has still to hear of what was there when the client asked");
         progress.reach(1, 25);
         assert_eq!(progress.answer(30), Some(25));
@@ -132,9 +133,9 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_of_the_future_holds_nothing_up() {
+    fn a_watch_that_is_ahead_of_its_member_is_not_turned_back() {
         let mut progress = asked(50);
         progress.begin(1, 99);
-        assert_eq!(progress.answer(50), Some(50));
+        assert_eq!([50, 98, 99].map(|current| progress.answer(current)), [None, None, Some(99)]);
     }
 }
