@@ -205,12 +205,10 @@ impl World {
         told.iter().position(|status| status.as_ref().is_some_and(leads))
     }
 
-    /// The revision that all have come to, with their hashes. A compaction changes the hash but no revision.
+    /// The revision that all have come to, with their hashes.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
         let told = self.ask_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
-        let revisions: Vec<_> = told.iter().map(|hashed| Some(hashed.as_ref()?.hash_revision)).collect();
-        let revision = copies::agreed(&revisions, self.records.history.last_revision())?;
-        copies::same(&told, |hashed| hashed.compact_revision).then_some((revision, told))
+        Some((copies::comparable(&told, self.records.history.last_revision())?, told))
     }
 }
 

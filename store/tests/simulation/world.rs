@@ -337,9 +337,9 @@ impl World {
         let deadline = self.trace.now_ms() + AGREE_MS;
         loop {
             let told = self.hashes()?;
-            // The last compaction may not have come to all yet: it changes the hash, but no revision.
-            if check::copies::same(&told, |hashed| hashed.compact_revision) || self.trace.now_ms() >= deadline {
-                return check::copies::check_hashes(&told, revision);
+            let comparable = check::copies::comparable(&told, revision);
+            if comparable.is_some() || self.trace.now_ms() >= deadline {
+                return check::copies::check_hashes(&told, comparable.unwrap_or(revision));
             }
         }
     }

@@ -8,8 +8,15 @@ pub fn agreed(revisions: &[Option<i64>], answered: i64) -> Option<i64> {
     revisions.iter().all(|revision| *revision == Some(highest)).then_some(highest)
 }
 
+/// The revision at which hashes can be compared: all are of it, and it is not before one that a client was told. A write may come to one
+/// member before another, and so may a compaction, which changes the hash but no revision.
+pub fn comparable(told: &[Option<pb::HashKvResponse>], answered: i64) -> Option<i64> {
+    let revisions: Vec<_> = told.iter().map(|hashed| Some(hashed.as_ref()?.hash_revision)).collect();
+    agreed(&revisions, answered).filter(|_| same(told, |hashed| hashed.compact_revision))
+}
+
 /// Whether all tell the same of one part of their answers.
-pub fn same(told: &[Option<pb::HashKvResponse>], part: fn(&pb::HashKvResponse) -> i64) -> bool {
+fn same(told: &[Option<pb::HashKvResponse>], part: fn(&pb::HashKvResponse) -> i64) -> bool {
     told.iter().all(|hashed| hashed.as_ref().map(part) == told.first().and_then(Option::as_ref).map(part))
 }
 
