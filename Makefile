@@ -50,7 +50,7 @@ simulate: setup
 	$(SIMULATION) $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
 
 end-to-end: build
-	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_chaos
+	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_chaos
 
 bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load

@@ -205,7 +205,7 @@ fn mount(mount: ExtraMount, place: &str, mistakes: &mut Vec<String>) -> Option<M
     } else if !matches!(mount.propagation.as_str(), "" | "None") {
         "only the propagation None can be honoured"
     } else {
-        return Some(Mount { from, to: mount.container_path, read_only: mount.read_only });
+        return Some(Mount { from, to: mount.container_path, read_only: mount.read_only, receives_mounts: false });
     };
     mistakes.push(format!("{place}.extraMounts {said}: {wrong}"));
     None
@@ -240,7 +240,7 @@ mod tests {
         let wanted = parse(&format!("{HEAD}{text}")).unwrap();
         let extras = Extras {
             labels: BTreeMap::from([("tier".to_owned(), "front".to_owned())]),
-            mounts: vec![Mount { from: "/srv".into(), to: "/data".into(), read_only: true }],
+            mounts: vec![Mount { from: "/srv".into(), to: "/data".into(), read_only: true, receives_mounts: false }],
             ports: vec![PortMapping { listen: Ipv4Addr::LOCALHOST, host: 8080, node: 30080 }],
         };
         assert_eq!(

@@ -139,6 +139,20 @@ pub struct Mount {
     pub to: PathBuf,
     /// Whether the node may only read it.
     pub read_only: bool,
+    /// Whether file systems that the host mounts below it later appear in the node (kind's `HostToContainer`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub receives_mounts: bool,
+}
+
+/// The root file system of a cluster's nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeRoot {
+    /// The host's. Clusters created by 0.1.0 have it, because their `hostPath` data is stored there.
+    #[default]
+    Host,
+    /// One for each node, removed with the cluster.
+    Private,
 }
 
 /// A TCP port of the host that leads to a node.
@@ -181,6 +195,12 @@ pub struct Shape {
     /// What single nodes have beside their role, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub extras: BTreeMap<String, Extras>,
+    /// Whether pods are cut off from everything outside the cluster. Image pulls still work.
+    #[serde(default)]
+    pub offline: bool,
+    /// The root file system of the nodes.
+    #[serde(default)]
+    pub node_root: NodeRoot,
 }
 
 /// Name of a role's node; numbers begin at 1.
@@ -202,6 +222,33 @@ pub fn check_name(name: &str) -> Result<(), String> {
 }
 
 impl Shape {
+    /// A new cluster with the default settings.
+    #[must_use]
+    pub fn new(name: &str, servers: u8, agents: u8, port: u16) -> Self {
+        Self {
+            name: name.to_owned(),
+            servers,
+            agents,
+            port,
+            ip_family: IpFamily::default(),
+            extras: BTreeMap::new(),
+            offline: false,
+            node_root: NodeRoot::Private,
+        }
+    }
+
+    /// CIDRs of pods, separated by a comma.
+    #[must_use]
+    pub fn pod_cidrs(&self) -> String {
+        self.ip_family.networks(POD_CIDR, POD_CIDR_V6)
+    }
+
+    /// CIDRs of Services, separated by a comma.
+    #[must_use]
+    pub fn service_cidrs(&self) -> String {
+        self.ip_family.networks(SERVICE_CIDR, SERVICE_CIDR_V6)
+    }
+
     /// Checks a shape, all mistakes at once.
     pub fn validate(&self) -> Result<()> {
         let mut mistakes: Vec<String> = check_name(&self.name).err().into_iter().collect();
@@ -278,7 +325,7 @@ mod tests {
     use super::*;
 
     fn shape(servers: u8, agents: u8) -> Shape {
-        Shape { name: "dev".into(), servers, agents, port: 6443, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() }
+        Shape::new("dev", servers, agents, 6443)
     }
 
     #[test]

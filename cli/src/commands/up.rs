@@ -33,6 +33,9 @@ pub struct Arguments {
     /// Port on 127.0.0.1 that leads to a ready API server, 6443 by default
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
+    /// Cut pods off from everything outside the cluster; image pulls still work
+    #[arg(long, env = "KONTIKI_OFFLINE")]
+    offline: bool,
 }
 
 /// Starts the cluster, or finds it running, and returns when every node is Ready.
@@ -50,12 +53,11 @@ fn shape(arguments: &Arguments) -> Result<Shape> {
         }
         None => Wanted { servers: arguments.servers.unwrap_or(3), agents: arguments.agents.unwrap_or(2), ..Wanted::default() },
     };
+    let name = arguments.name.clone().or(wanted.name).unwrap_or_else(|| "kontiki".to_owned());
     Ok(Shape {
-        name: arguments.name.clone().or(wanted.name).unwrap_or_else(|| "kontiki".to_owned()),
-        servers: wanted.servers,
-        agents: wanted.agents,
-        port: arguments.port.or(wanted.port).unwrap_or(6443),
         ip_family: arguments.ip_family.unwrap_or(wanted.ip_family),
         extras: wanted.extras,
+        offline: arguments.offline,
+        ..Shape::new(&name, wanted.servers, wanted.agents, arguments.port.or(wanted.port).unwrap_or(6443))
     })
 }

@@ -77,7 +77,6 @@ fn remove_data(paths: &Paths) -> Result<Left> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::{
-        collections::BTreeMap,
         fs::File,
         io::Read,
         os::unix::process::ExitStatusExt,
@@ -87,14 +86,13 @@ mod tests {
     use nix::fcntl::{Flock, FlockArg};
 
     use super::*;
-    use crate::shape::{IpFamily, Shape};
+    use crate::shape::Shape;
 
     #[test]
     fn all_of_a_cluster_goes_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
-        let shape =
-            Shape { name: "c".into(), servers: 1, agents: 0, port: 1, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() };
+        let shape = Shape::new("c", 1, 0, 1);
         provision::provision(&paths, &shape, None, &lock::take(&paths).unwrap()).unwrap();
         let mine = paths.root().join("notes");
         for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {

@@ -5,19 +5,22 @@
 //! in the namespace it was made in.
 //!
 //! It leads wherever the host may go, the host's own 127.0.0.1 included, where mirrors listen. So it is for the nodes' own
-//! processes alone: pods find the port closed ([`keep_pods_out`]).
+//! processes alone: pods find the port closed ([`prepare_node`]).
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, process::Command, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use kontiki_kubelet::network::host_ports;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc},
+    task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::shape::{EGRESS_PORT, LINK_ADDRESS};
+use super::{link, paths::Paths};
+use crate::shape::{EGRESS_PORT, LINK_ADDRESS, Shape};
 
 /// Tunnels at the same time.
 const TUNNELS_MAX: usize = 256;
@@ -26,15 +29,53 @@ const HEAD_BYTES_MAX: usize = 8 * 1024;
 /// How long a client may take to ask, and a registry to answer the connection.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Rules for a node's network: what it forwards comes from pods.
-#[must_use]
-pub fn keep_pods_out() -> String {
+/// Starts the egress services of a cluster whose link exists. The task ends after `cancel`.
+pub async fn start(paths: &Paths, _shape: &Shape, cancel: &CancellationToken) -> Result<JoinHandle<()>> {
+    let (sender, receiver) = mpsc::channel(TUNNELS_MAX);
+    let (path, stop) = (paths.link(), cancel.clone());
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = link::inside(&path, async move |_| accept(sender, stop).await) {
+            tracing::error!("egress: {error:#}");
+        }
+    });
+    Ok(tokio::spawn(serve(receiver, cancel.clone())))
+}
+
+/// Sets up egress in a node's network namespace. Called by the node's init, after the node is attached to the link.
+pub fn prepare_node(_shape: &Shape) -> Result<()> {
     let rule = format!("ip daddr {LINK_ADDRESS} tcp dport {EGRESS_PORT} reject with tcp reset");
-    format!("table ip kontiki-egress {{ chain forward {{ type filter hook forward priority -10; {rule}; }}; }}\n")
+    let table = format!("table ip kontiki-egress {{ chain forward {{ type filter hook forward priority -10; {rule}; }}; }}\n");
+    host_ports::apply(&table).context("close the egress proxy to pods")
+}
+
+/// Sets the environment of a node's `server` or `agent` process, which otherwise inherits that of `kontiki up`.
+pub fn configure_process(_shape: &Shape, name: &str, command: &mut Command) {
+    if name != "agent" {
+        // OIDC issuers and webhooks outside the cluster are reached through the same proxy as registries.
+        command.env("HTTPS_PROXY", image_proxy()).env("NO_PROXY", "10.0.0.0/8,fd00::/8");
+    }
+}
+
+/// The agents' `--image-proxy`.
+#[must_use]
+pub fn image_proxy() -> String {
+    format!("http://{LINK_ADDRESS}:{EGRESS_PORT}")
+}
+
+/// Contents of a node's `/etc/resolv.conf`.
+#[must_use]
+pub fn resolv_conf(_shape: &Shape) -> String {
+    String::new()
+}
+
+/// Additional lines of a node's `/etc/hosts`.
+#[must_use]
+pub fn hosts_entries(_shape: &Shape) -> String {
+    String::new()
 }
 
 /// Accepts on the link, in the link's namespace, and hands connections to [`serve`].
-pub async fn accept(sender: mpsc::Sender<std::net::TcpStream>, cancel: CancellationToken) -> Result<()> {
+async fn accept(sender: mpsc::Sender<std::net::TcpStream>, cancel: CancellationToken) -> Result<()> {
     let address = SocketAddr::from((LINK_ADDRESS, EGRESS_PORT));
     let listener = TcpListener::bind(address).await.with_context(|| format!("listen on {address} of the link"))?;
     loop {
@@ -57,7 +98,7 @@ pub async fn accept(sender: mpsc::Sender<std::net::TcpStream>, cancel: Cancellat
 }
 
 /// Tunnels, in the host's namespace.
-pub async fn serve(mut accepted: mpsc::Receiver<std::net::TcpStream>, cancel: CancellationToken) {
+async fn serve(mut accepted: mpsc::Receiver<std::net::TcpStream>, cancel: CancellationToken) {
     let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
     while let Some(stream) = tokio::select! { next = accepted.recv() => next, () = cancel.cancelled() => None } {
         let (Ok(permit), Ok(stream)) = (Arc::clone(&permits).acquire_owned().await, TcpStream::from_std(stream)) else {

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{egress, link, paths::Paths};
+use super::{link, paths::Paths};
 use crate::{
     local::forwarder::{
         datagrams::Door,
@@ -118,7 +118,6 @@ pub fn listen(shape: &Shape) -> Result<Listeners> {
 pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
-    let (egress_sender, egress_receiver) = mpsc::channel(PENDING_MAX);
     let (entrances_sender, entrances) = watch::channel(Entrances::default());
     let (path, shape, paths, stop) = (paths.link(), shape.clone(), paths.clone(), cancel.clone());
     let (known, places) = (entrances.clone(), Arc::new(Places::of(&paths, &shape)));
@@ -126,14 +125,13 @@ pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &Cancel
         let result = link::inside(&path, async move |_| {
             let client = services::client(&paths, &shape)?;
             let follow = services::follow(client, Range { api_port: shape.port }, entrances_sender, stop.clone());
-            let egress = egress::accept(egress_sender, stop.clone());
             let follow = async {
                 follow.await;
                 anyhow::Ok(())
             };
             let datagrams = datagrams::serve(doors, Arc::clone(&places), known.clone(), stop.clone());
             let connections = connect_all(&paths, &shape, &places, receiver, known, stop.clone());
-            tokio::try_join!(connections, datagrams, follow, egress).map(|_| ())
+            tokio::try_join!(connections, datagrams, follow).map(|_| ())
         });
         if let Err(error) = result {
             tracing::error!("forwarder: {error:#}");
@@ -144,7 +142,6 @@ pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &Cancel
     tasks.extend([
         link,
         tokio::spawn(listen_for_services(entrances, Inward { connections: sender, doors: doors_sender }, cancel.clone())),
-        tokio::spawn(egress::serve(egress_receiver, cancel.clone())),
     ]);
     Forwarder { tasks }
 }

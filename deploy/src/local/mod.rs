@@ -11,6 +11,7 @@
 //! [`chaos`] does so by plan. [`upgrade`] puts this build in the place of another one. [`status`] looks at all of it and
 //! [`diagnosis`] says what is wrong. [`down`] finds everything by the cluster's name.
 
+mod addons;
 pub mod cgroup;
 pub mod chaos;
 pub mod diagnosis;

@@ -12,7 +12,6 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_kubelet::network::host_ports;
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},
@@ -26,7 +25,7 @@ use nix::{
 };
 
 use super::{egress, grace, kubelet_folder, launch::this_program, link, mounts, paths::Paths, provision};
-use crate::shape::{EGRESS_PORT, IpFamily, LINK_ADDRESS, Mount, Node};
+use crate::shape::{IpFamily, Mount, Node, Shape};
 
 /// First and longest wait before a process that ended is started again.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -36,8 +35,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// The process that has the pods.
 const AGENT: &str = "agent";
-/// What nodes, pods and Services have, and reach one another by.
-const INSIDE: &str = "10.0.0.0/8,fd00::/8";
 /// Folders that are empty in a fresh machine.
 const VOLATILE: [&str; 1] = ["/run"];
 
@@ -76,9 +73,10 @@ pub fn run(cluster: &str, node: &str) -> Result<ExitCode> {
     let shape = provision::read_shape(&paths)?;
     let node = shape.node(node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
     prepare(&paths, &node, shape.ip_family)?;
+    egress::prepare_node(&shape)?;
     kubelet_folder::bind(&paths, &node.name)?;
     // Collectors of logs look there, and each node has its own.
-    let logs = Mount { from: paths.pod_logs(&node.name), to: "/var/log".into(), read_only: false };
+    let logs = Mount { from: paths.pod_logs(&node.name), to: "/var/log".into(), read_only: false, receives_mounts: false };
     fs::create_dir_all(&logs.from).with_context(|| format!("make {}", logs.from.display()))?;
     mounts::bind(&paths, &[vec![logs], shape.extras(&node.name).mounts].concat())?;
     let mut signals = SigSet::empty();
@@ -87,7 +85,7 @@ pub fn run(cluster: &str, node: &str) -> Result<ExitCode> {
     }
     signals.thread_block().context("block signals")?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).context("open a signalfd")?;
-    supervise(&paths, &node, &signals)
+    supervise(&paths, &shape, &node, &signals)
 }
 
 fn prepare(paths: &Paths, node: &Node, ip_family: IpFamily) -> Result<()> {
@@ -107,12 +105,11 @@ fn prepare(paths: &Paths, node: &Node, ip_family: IpFamily) -> Result<()> {
     if ip_family == IpFamily::Dual {
         fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").context("let the node forward packets of IPv6")?;
     }
-    host_ports::apply(&egress::keep_pods_out()).context("keep pods from the way out")?;
     let hosts = paths.node_etc(&node.name).join("hosts");
     mount(Some(&hosts), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>).context("bind /etc/hosts")
 }
 
-fn supervise(paths: &Paths, node: &Node, signals: &SignalFd) -> Result<ExitCode> {
+fn supervise(paths: &Paths, shape: &Shape, node: &Node, signals: &SignalFd) -> Result<ExitCode> {
     let names = node.role.processes();
     let now = Instant::now();
     let new = |name: &&'static str| Part { name, child: None, started: now, delay: RESTART_DELAY.0, start_at: Some(now) };
@@ -125,7 +122,7 @@ fn supervise(paths: &Paths, node: &Node, signals: &SignalFd) -> Result<ExitCode>
         match stage {
             Stage::Up => {
                 for part in parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now)) {
-                    start(part, paths, node, now);
+                    start(part, paths, shape, node, now);
                 }
             }
             Stage::Pods(at) if now >= at || !runs(Some(AGENT)) => {
@@ -169,9 +166,9 @@ fn wait(signals: &SignalFd, parts: &[Part], stage: Stage) -> Result<()> {
 }
 
 /// Starts a process, or tries again later: the end of this one would be that of every container.
-fn start(part: &mut Part, paths: &Paths, node: &Node, now: Instant) {
+fn start(part: &mut Part, paths: &Paths, shape: &Shape, node: &Node, now: Instant) {
     part.started = now;
-    match spawn(part.name, paths, node) {
+    match spawn(part.name, paths, shape, node) {
         Ok(child) => {
             part.child = Some(child);
             part.start_at = None;
@@ -183,16 +180,13 @@ fn start(part: &mut Part, paths: &Paths, node: &Node, now: Instant) {
     }
 }
 
-fn spawn(name: &str, paths: &Paths, node: &Node) -> Result<Child> {
+fn spawn(name: &str, paths: &Paths, shape: &Shape, node: &Node) -> Result<Child> {
     let log_path = paths.node_log(&node.name, name);
     let log = OpenOptions::new().create(true).append(true).open(&log_path);
     let log = log.with_context(|| format!("open {}", log_path.display()))?;
     let errors = log.try_clone().context("share the log")?;
     let mut command = Command::new(this_program());
-    if name != AGENT {
-        // Issuers and webhooks outside are reached as registries are, whatever leads the host itself outside.
-        command.env("HTTPS_PROXY", format!("http://{LINK_ADDRESS}:{EGRESS_PORT}")).env("NO_PROXY", INSIDE);
-    }
+    egress::configure_process(shape, name, &mut command);
     command
         .arg(name)
         .arg("--config")

@@ -64,8 +64,8 @@ impl Paths {
 
     /// All that a cluster keeps in its folder, each before what it was made from.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 6] {
-        [self.nodes(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.shape()]
+    pub fn parts(&self) -> [PathBuf; 7] {
+        [self.nodes(), self.layers(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.shape()]
     }
 
     /// File that is locked while the cluster is started or removed.
@@ -96,6 +96,12 @@ impl Paths {
     #[must_use]
     pub fn supervisor_log(&self) -> PathBuf {
         self.root.join("supervisor.log")
+    }
+
+    /// Image layers that all nodes share. Each node sees the directory at this same path.
+    #[must_use]
+    pub fn layers(&self) -> PathBuf {
+        self.root.join("layers")
     }
 
     /// Folder of all nodes.

@@ -11,13 +11,13 @@ use anyhow::{Context, Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
-use super::{lock::Lock, paths::Paths};
+use super::{egress, lock::Lock, paths::Paths};
 use crate::{
     files::{PUBLIC, SECRET, write_atomically},
     pki::{Authority, Leaf, Pair, service_account_key},
     shape::{
-        API_PORT, CLUSTER_DNS, CLUSTER_DOMAIN, EGRESS_PORT, KUBELET_PORT, KUBERNETES_SERVICE, LINK_ADDRESS, Node, POD_CIDR,
-        POD_CIDR_V6, Role, SERVICE_CIDR, SERVICE_CIDR_V6, STORE_CLIENT_PORT, STORE_PEER_PORT, Shape,
+        API_PORT, CLUSTER_DNS, CLUSTER_DOMAIN, KUBELET_PORT, KUBERNETES_SERVICE, LINK_ADDRESS, Node, Role, STORE_CLIENT_PORT,
+        STORE_PEER_PORT, Shape,
     },
 };
 
@@ -176,7 +176,7 @@ fn provision_node(
     let user = format!("system:node:{}", node.name);
     let kubelet = Leaf { common_name: &user, organizations: &["system:nodes"], dns_names: &names, addresses: &own };
     leaf(&folder, "kubelet", &authorities.cluster, &kubelet)?;
-    write_atomically(&folder.join("resolv.conf"), b"", PUBLIC)?;
+    write_atomically(&folder.join("resolv.conf"), egress::resolv_conf(shape).as_bytes(), PUBLIC)?;
     write_yaml(&folder.join("agent.yaml"), &agent_settings(paths, shape, node))?;
     let (kubelet, manifests) = (paths.kubelet_config(&node.name), folder.join("manifests"));
     fs::create_dir_all(&manifests).with_context(|| format!("make {}", manifests.display()))?;
@@ -222,7 +222,7 @@ fn api_names(node: &str) -> Vec<String> {
 
 fn hosts(shape: &Shape) -> String {
     let lines = shape.nodes().into_iter().map(|node| format!("{} {}\n", node.address, node.name));
-    format!("127.0.0.1 localhost\n{}", lines.collect::<String>())
+    format!("127.0.0.1 localhost\n{}{}", lines.collect::<String>(), egress::hosts_entries(shape))
 }
 
 fn server_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
@@ -251,8 +251,8 @@ fn server_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
         "requestheader-client-ca-file": etc.join("front-proxy-ca.crt"),
         "encryption-provider-config": etc.join(ENCRYPTION),
         "encryption-provider-config-automatic-reload": true,
-        "service-cluster-ip-range": shape.ip_family.networks(SERVICE_CIDR, SERVICE_CIDR_V6),
-        "cluster-cidr": shape.ip_family.networks(POD_CIDR, POD_CIDR_V6),
+        "service-cluster-ip-range": shape.service_cidrs(),
+        "cluster-cidr": shape.pod_cidrs(),
         "cluster-domain": CLUSTER_DOMAIN,
     });
     if let Some(socket) = paths.handover(&node.name) {
@@ -286,14 +286,13 @@ fn agent_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
         "node-labels": labels.join(","),
         "register-with-taints": taints,
         "cluster-dns": CLUSTER_DNS,
-        "cluster-cidr": shape.ip_family.networks(POD_CIDR, POD_CIDR_V6),
+        "cluster-cidr": shape.pod_cidrs(),
         "cluster-domain": CLUSTER_DOMAIN,
         "port": KUBELET_PORT,
-        // The host's resolvers cannot be reached from the nodes: other names than the cluster's have no answer.
         "resolv-conf": etc.join("resolv.conf"),
         "kubelet-config": paths.kubelet_config(&node.name),
         "registries-file": etc.join("registries.yaml"),
-        "image-proxy": format!("http://{LINK_ADDRESS}:{EGRESS_PORT}"),
+        "image-proxy": egress::image_proxy(),
     })
 }
 
@@ -308,10 +307,8 @@ fn write_yaml(path: &Path, value: &Value) -> Result<()> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::{local::lock, shape::IpFamily};
+    use crate::local::lock;
 
     #[test]
     fn a_cluster_that_is_not_there_is_named() {
@@ -322,8 +319,7 @@ mod tests {
 
     #[test]
     fn two_at_once_have_the_same_keys() {
-        let shape =
-            Shape { name: "c".into(), servers: 1, agents: 0, port: 1, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() };
+        let shape = Shape::new("c", 1, 0, 1);
         for _ in 0..5 {
             let folder = tempfile::tempdir().unwrap();
             let paths = Paths::below(folder.path(), "c").unwrap();

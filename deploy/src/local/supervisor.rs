@@ -22,7 +22,7 @@ use nix::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    cgroup, forwarder,
+    cgroup, egress, forwarder,
     launch::this_program,
     link,
     paths::{Paths, STATE, state_root},
@@ -127,6 +127,7 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let (link, ip_family) = (paths.link(), shape.ip_family);
     tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("prepare the link")??;
     let forwarder = forwarder::start(listeners, &paths, &shape, &cancel);
+    let egress = egress::start(&paths, &shape, &cancel).await?;
     announce()?;
     let mut nodes = tokio::task::JoinSet::new();
     for node in shape.nodes() {
@@ -134,6 +135,7 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     }
     while nodes.join_next().await.is_some() {}
     forwarder.join().await;
+    egress.await.context("stop the egress services")?;
     let (left, link_path) = (paths.clone(), paths.link());
     tokio::task::spawn_blocking(move || {
         cgroup::destroy(&left.cgroup())?;

@@ -9,12 +9,12 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
-use kontiki_api::resources::{NODES, STORAGE_CLASSES};
+use kontiki_api::resources::NODES;
 use kontiki_client::ListParams;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{
+    addons,
     forwarder::{probe::Probe, services},
     link, lock, mounts, namesake,
     paths::Paths,
@@ -55,7 +55,7 @@ pub fn run(shape: &Shape, registries: Option<&Path>) -> Result<()> {
         wait_ready(&paths, shape, &authority, &progress)?;
         wait_nodes(&paths, shape, &progress)
     })?;
-    offer_storage(&paths, shape)?;
+    addons::apply(&paths, shape)?;
     progress.finish_and_clear();
     let config = kubeconfig::default_path()?;
     let context = shape.context();
@@ -172,44 +172,15 @@ fn wait_nodes(paths: &Paths, shape: &Shape, progress: &ProgressBar) -> Result<()
     Ok(())
 }
 
-/// Claims get folders of their pod's node where the cluster has no class of storage yet, as in kind and minikube, whose
-/// default class has the same name.
-fn offer_storage(paths: &Paths, shape: &Shape) -> Result<()> {
-    let client = services::client(paths, shape)?;
-    let class = json!({
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "StorageClass",
-        "metadata": { "name": "standard", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
-        "provisioner": "kontiki.io/local",
-        "volumeBindingMode": "WaitForFirstConsumer",
-        "allowVolumeExpansion": true,
-    });
-    let offered = link::inside(&paths.link(), async move |_| {
-        if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty() {
-            match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
-                // Another `up` of the same cluster was faster.
-                Err(error) if !error.is_already_exists() => return Err(error.into()),
-                _ => {}
-            }
-        }
-        Ok(())
-    });
-    offered.context("make the class of storage")
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::shape::IpFamily;
 
     #[test]
     fn nothing_is_made_under_a_name_that_another_folder_runs() {
         namesake::tests::with_namesakes(|_, other| {
-            let name = other.name().to_owned();
-            let shape = Shape { name, servers: 1, agents: 0, port: 1, ip_family: IpFamily::Ipv4, extras: BTreeMap::new() };
+            let shape = Shape::new(other.name(), 1, 0, 1);
             let refused = start(other, &shape, None).map(drop).unwrap_err().to_string();
             assert!(refused.contains("runs from another folder"), "{refused}");
             assert!(!other.root().exists());

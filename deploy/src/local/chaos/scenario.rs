@@ -194,14 +194,7 @@ mod tests {
     use super::*;
 
     fn shape(servers: u8, agents: u8) -> Shape {
-        Shape {
-            name: "dev".into(),
-            servers,
-            agents,
-            port: 6443,
-            ip_family: Default::default(),
-            extras: std::collections::BTreeMap::new(),
-        }
+        Shape::new("dev", servers, agents, 6443)
     }
 
     #[test]

@@ -1,0 +1,3 @@
+//! `up`, `status`, `list` and `down`, and how they fail.
+
+pub const TESTS: &[(&str, crate::Test)] = &[];

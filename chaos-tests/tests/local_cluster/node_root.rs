@@ -1,0 +1,3 @@
+//! The nodes' own file systems.
+
+pub const TESTS: &[(&str, crate::Test)] = &[];

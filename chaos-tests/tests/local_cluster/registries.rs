@@ -1,0 +1,3 @@
+//! Pulls through `registries.yaml`.
+
+pub const TESTS: &[(&str, crate::Test)] = &[];

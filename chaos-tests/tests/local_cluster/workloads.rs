@@ -1,0 +1,3 @@
+//! Automatic rollback, request bodies and container statuses.
+
+pub const TESTS: &[(&str, crate::Test)] = &[];
