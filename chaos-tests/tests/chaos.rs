@@ -59,6 +59,12 @@ fn lacking(needs_disks: bool) -> Option<&'static str> {
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
+    if nix::unistd::geteuid().is_root()
+        && let Err(error) = kontiki_chaos_tests::host::isolate_network()
+    {
+        eprintln!("{error:#}");
+        return ExitCode::FAILURE;
+    }
     let is_long = std::env::var_os("KONTIKI_CHAOS").is_some();
     let chosen = std::env::var("SCENARIO").unwrap_or_default();
     // One that is named is run, short or long.

@@ -54,6 +54,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Place, Size, binary, eventually},
     etcd::Etcdctl,
+    host::isolate_network,
     kubectl::{Kubectl, programs},
     registry::{self, Registry},
 };
@@ -172,6 +173,10 @@ fn main() -> ExitCode {
         }
         let ignored = TESTS.map(|(name, _)| Trial::test(name, || Ok(())).with_ignored_flag(true));
         return libtest_mimic::run(&arguments, ignored.into()).exit_code();
+    }
+    if let Err(error) = isolate_network() {
+        eprintln!("{error:#}");
+        return ExitCode::FAILURE;
     }
     let shared: Arc<Mutex<Option<Shared>>> = Arc::default();
     let fetched = || registry::test_files().is_some_and(|files| clients::programs(&files).iter().all(|program| program.exists()));
