@@ -37,6 +37,8 @@ enum Command {
     Up(commands::up::Arguments),
     /// Stop a cluster on this machine and remove everything that it left
     Down(commands::down::Arguments),
+    /// List the clusters on this machine
+    List,
     /// Say what is wrong with a cluster on this machine, and what to do
     Status(commands::status::Arguments),
     /// Print what the processes of a node of a cluster on this machine say
@@ -73,7 +75,7 @@ enum Command {
     NodeLaunch(commands::node::Launch),
     /// Run as the init of a node
     #[command(hide = true)]
-    NodeInit(commands::node::Arguments),
+    NodeInit(commands::node::Init),
 }
 
 impl Command {
@@ -119,6 +121,7 @@ fn main() -> ExitCode {
     let result = match command {
         Command::Up(arguments) => commands::up::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
         Command::Status(arguments) => commands::status::run(&arguments),
         Command::Logs(arguments) => commands::logs::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Completion { shell } => {
@@ -139,7 +142,7 @@ fn main() -> ExitCode {
         Command::NodeLaunch(Launch { node, open_files }) => {
             kontiki_deploy::local::launch::run(&node.cluster, &node.node, open_files)
         }
-        Command::NodeInit(arguments) => kontiki_deploy::local::node_init::run(&arguments.cluster, &arguments.node),
+        Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };
     result.unwrap_or_else(|error| fail(&error))
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail};
@@ -68,6 +68,29 @@ pub fn told(program: &clap::Command, matches: &clap::ArgMatches) -> BTreeMap<Str
     flags.filter_map(told).collect()
 }
 
+/// The absolute paths that environment variables give to flags of `server` and `agent`, and to the TLS library. The nodes
+/// of a local cluster inherit the variables, and need the files.
+pub fn paths_in_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<PathBuf> {
+    let flags =
+        ["server", "agent"].into_iter().filter_map(|name| program.find_subcommand(name)).flat_map(clap::Command::get_arguments);
+    let path_type = clap::builder::ValueParser::path_buf().type_id();
+    let mut paths = Vec::new();
+    for flag in flags.filter(|flag| flag.get_value_parser().type_id() == path_type) {
+        let Some(value) = flag.get_env().and_then(&variable) else { continue };
+        let is_separator = |byte: &u8| flag.get_value_delimiter() == Some(char::from(*byte));
+        for path in value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path))) {
+            // A log is created and rotated in its directory.
+            let needed = if flag.get_id() == "audit_log_path" { path.parent() } else { Some(path) };
+            paths.extend(needed.map(Path::to_owned));
+        }
+    }
+    for list in ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().filter_map(|name| variable(name.as_ref())) {
+        paths.extend(std::env::split_paths(&list));
+    }
+    paths.retain(|path| path.is_absolute());
+    paths
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -96,6 +119,22 @@ mod tests {
         }
         std::fs::remove_file(&path).unwrap();
         assert!(expand(["kontiki", "server", "--config"].map(OsString::from).to_vec()).is_err());
+    }
+
+    #[test]
+    fn only_variables_that_are_path_settings_name_files_for_nodes() {
+        let environment = BTreeMap::from([
+            ("KONTIKI_AUDIT_POLICY_FILE", "/etc/policy.yaml"),
+            ("KONTIKI_AUDIT_LOG_PATH", "/logs/audit.log"),
+            ("KONTIKI_TOKEN_AUTH_FILE", "relative"),
+            ("KONTIKI_STATE", "/state"),
+            ("KONTIKI_CGROUP_ROOT", "/home"),
+            ("SSL_CERT_FILE", "/corporate.pem"),
+        ]);
+        let program = <crate::Cli as clap::CommandFactory>::command();
+        let mut paths = paths_in_environment(&program, |name| environment.get(name.to_str()?).map(OsString::from));
+        paths.sort();
+        assert_eq!(paths, ["/corporate.pem", "/etc/policy.yaml", "/logs"].map(PathBuf::from));
     }
 
     #[test]

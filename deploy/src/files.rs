@@ -51,6 +51,26 @@ fn says(path: &Path, contents: &[u8], mode: u32) -> bool {
     same_mode && fs::read(path).is_ok_and(|found| found == contents)
 }
 
+/// Removes a file unless it is already gone.
+pub fn remove_if_exists(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("remove {}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Creates a directory and its missing parents.
+pub fn create_directory(path: &Path) -> Result<()> {
+    fs::create_dir_all(path).with_context(|| format!("create directory {}", path.display()))
+}
+
+/// Opens a log file for appending, creating it if necessary.
+pub fn open_log(path: &Path) -> Result<File> {
+    OpenOptions::new().create(true).append(true).open(path).with_context(|| format!("open {}", path.display()))
+}
+
 /// Mode of files that hold keys.
 pub const SECRET: u32 = 0o600;
 /// Mode of files that anyone may read.

@@ -49,6 +49,11 @@ pub fn default_path() -> Result<PathBuf> {
     Ok(PathBuf::from(home).join(".kube").join("config"))
 }
 
+/// Checks that a file, if it exists, is a kubeconfig that [`merge_into`] can read.
+pub fn check(path: &Path) -> Result<()> {
+    read(path).map(drop)
+}
+
 /// Adds or replaces a cluster's entries and makes its context the current one.
 pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
     change(path, LOCK_DEADLINE, |config| merge(config, access))

@@ -1,3 +1,74 @@
 //! `up`, `status`, `list` and `down`, and how they fail.
 
-pub const TESTS: &[(&str, crate::Test)] = &[];
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{cluster::text, host::Host};
+
+pub const TESTS: &[(&str, crate::Test)] = &[
+    ("commands_report_a_missing_a_running_and_a_stopped_cluster", commands_report_a_missing_a_running_and_a_stopped_cluster),
+    ("up_prints_the_error_of_a_process_that_keeps_exiting", up_prints_the_error_of_a_process_that_keeps_exiting),
+    ("a_damaged_kubeconfig_is_refused_before_anything_starts", a_damaged_kubeconfig_is_refused_before_anything_starts),
+];
+
+const UP: [&str; 5] = ["up", "--servers", "1", "--agents", "1"];
+
+fn failure(result: Result<String>) -> Result<String> {
+    Ok(result.err().context("the command succeeded")?.to_string())
+}
+
+fn listed(host: &Host) -> Result<Vec<String>> {
+    Ok(host.kontiki(&["list"])?.lines().skip(1).flat_map(str::split_whitespace).map(str::to_owned).collect())
+}
+
+fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Result<()> {
+    let name = host.name.as_str();
+    let missing = format!("there is no cluster {name}");
+    for down in [&["down"][..], &["down", "--keep-data"]] {
+        let output = host.kontiki(down)?;
+        ensure!(output.contains(&missing), "{output}");
+    }
+    ensure!(failure(host.kontiki(&["status"]))?.contains(&missing));
+    ensure!(listed(host)?.is_empty());
+
+    host.kontiki(&UP)?;
+    ensure!(listed(host)? == [name, "running", "1", "1", "6443"], "{:?}", listed(host)?);
+    host.kontiki(&["down", "--keep-data"])?;
+    ensure!(listed(host)? == [name, "stopped", "1", "1", "6443"], "{:?}", listed(host)?);
+    let status = failure(host.kontiki(&["status"]))?;
+    ensure!(status == format!("cluster {name} is stopped; `kontiki up --name {name}` starts it\n"), "{status}");
+
+    let output = host.kontiki(&["down"])?;
+    ensure!(output.contains("is gone") && listed(host)?.is_empty(), "{output}");
+    Ok(())
+}
+
+fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()> {
+    let up_with = |variable: &str, value: &str| failure(text(&host.command(&UP).env(variable, value).output()?));
+    let error = up_with("KONTIKI_TOKEN_AUTH_FILE", "/missing/tokens.csv")?;
+    ensure!(error.contains("the server of node server-1 keeps exiting") && error.contains("/missing/tokens.csv"), "{error}");
+    ensure!(!host.state().exists(), "a new cluster that never worked is left");
+
+    // The Nodes of a stopped cluster are still Ready in its store.
+    host.kontiki(&UP)?;
+    host.kontiki(&["down", "--keep-data"])?;
+    let key = host.state().join("nodes/agent-1/etc/kubelet.key");
+    std::fs::write(&key, "damaged")?;
+    let error = failure(host.kontiki(&UP))?;
+    ensure!(error.contains("the agent of node agent-1 keeps exiting") && error.contains("kubelet."), "{error}");
+    std::fs::remove_file(&key)?;
+    host.kontiki(&UP).context("after the repair")?;
+
+    host.kontiki(&["down", "--keep-data"])?;
+    let root = host.state().join("nodes/agent-1/fs");
+    std::fs::remove_dir_all(&root)?;
+    std::fs::write(&root, "")?;
+    let error = failure(host.kontiki(&UP))?;
+    ensure!(error.contains("the init of node agent-1 keeps exiting") && error.contains("agent-1/fs"), "{error}");
+    Ok(())
+}
+
+fn a_damaged_kubeconfig_is_refused_before_anything_starts(host: &Host) -> Result<()> {
+    let kubeconfig = host.write("kubeconfig", "clusters: [")?;
+    let error = failure(host.kontiki(&UP))?;
+    ensure!(error.contains(&kubeconfig.display().to_string()) && !host.state().exists(), "{error}");
+    Ok(std::fs::remove_file(kubeconfig)?)
+}

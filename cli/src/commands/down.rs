@@ -19,7 +19,7 @@ pub struct Arguments {
 
 /// Stops and removes the cluster.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    preflight::check()?;
+    preflight::require_root()?;
     let left = down::run(&arguments.name, arguments.keep_data)?;
     println!("{}", farewell(&arguments.name, &left));
     Ok(())
@@ -27,6 +27,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn farewell(name: &str, left: &Left) -> String {
     match left {
+        Left::NoCluster => format!("there is no cluster {name}; `kontiki list` shows the clusters"),
         Left::Nothing => format!("cluster {name} is gone"),
         Left::Data(folder) => format!("cluster {name} is stopped; its data stays in {}", folder.display()),
         Left::Folder(folder, error) => format!("cluster {name} is removed, but {} stays: {error}", folder.display()),

@@ -5,6 +5,7 @@ pub mod apiserver;
 pub mod chaos;
 pub mod down;
 pub mod image;
+pub mod list;
 pub mod logs;
 pub mod node;
 pub mod server;

@@ -1,10 +1,14 @@
 //! `kontiki node`: trouble for single nodes of a local cluster; and the two steps of such a node's start.
 
+use std::process::ExitCode;
+
 use anyhow::Result;
 use kontiki_deploy::local::{
-    preflight,
+    node_init, preflight,
     trouble::{self, Action},
 };
+
+use crate::settings;
 
 /// Flags of `kontiki node-launch` and `kontiki node-init`.
 #[derive(clap::Args)]
@@ -26,6 +30,23 @@ pub struct Launch {
     /// Files that each of its processes may have open, until it asks for more
     #[arg(long)]
     pub open_files: Option<u64>,
+}
+
+/// Flags of `kontiki node-init`.
+#[derive(clap::Args)]
+pub struct Init {
+    #[command(flatten)]
+    node: Arguments,
+    /// The node's cgroup, as seen in the node
+    #[arg(long)]
+    cgroup_root: Option<String>,
+}
+
+/// Runs as the init of a node.
+pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
+    let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
+    let setting_paths = settings::paths_in_environment(program, |name| std::env::var_os(name));
+    node_init::run(node_init::Options { cluster, node, cgroup_root, setting_paths })
 }
 
 /// Flags of `kontiki node`.
@@ -62,7 +83,7 @@ enum Word {
 
 /// Does to the node what was asked for.
 pub fn run(arguments: &Trouble) -> Result<()> {
-    preflight::check()?;
+    preflight::require_root()?;
     let (action, done) = match arguments.action {
         Word::Stop => (Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
         Word::Start => (Action::Start, "is started"),

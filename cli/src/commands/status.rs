@@ -15,7 +15,7 @@ pub struct Arguments {
 
 /// Prints it; fails if something is wrong.
 pub fn run(arguments: &Arguments) -> Result<ExitCode> {
-    preflight::check()?;
+    preflight::require_root()?;
     let report = diagnosis::diagnose(&status::observe(&arguments.name)?);
     for line in &report.lines {
         println!("{line}");

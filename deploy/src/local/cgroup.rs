@@ -1,8 +1,8 @@
-//! cgroups of a cluster's nodes: where processes are put, and how all of them are found again.
+//! The cgroups of a local cluster: where its processes are placed, and how all of them are found again.
 //!
-//! Every process of a node lies below `kontiki/CLUSTER/NODE` in each hierarchy: those of the node
-//! itself in `system`, pods beside it. Killing what is listed there kills the node, whatever
-//! became of the processes' parents.
+//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without systemd. Each node has a
+//! child cgroup, with its own processes in `system` and its pods beside that. Killing every process listed there kills
+//! the node, whatever became of the processes' parents.
 
 use std::{
     collections::BTreeSet,
@@ -17,120 +17,242 @@ use nix::{
     unistd::Pid,
 };
 
-const HIERARCHIES: &str = "/sys/fs/cgroup";
-/// How long killed processes may take to vanish.
+use super::{paths::Paths, systemd};
+
+/// How long killed processes may take to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Weight of all clusters together in version 1, where each thread without a group of its own has 1024. With the weight of one thread
-/// the members of a store get too little time to agree on a leader while the machine compiles something.
+/// Weight of all clusters together under cgroup v1, where each thread in the root cgroup has 1024. With the weight of one
+/// thread, the members of a store get too little CPU time to elect a leader while the machine compiles something.
 const CPU_SHARES: &str = "16384";
 
-/// Roots of the mounted hierarchies: one for each controller in version 1, one in version 2.
-pub fn hierarchies() -> Result<Vec<PathBuf>> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("read /proc/self/mounts")?;
-    Ok(parse_hierarchies(&mounts))
+/// The cgroup v2 controllers that nodes use.
+const CONTROLLERS: [&str; 6] = ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"];
+
+/// The mount points of the cgroup hierarchies.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Hierarchies {
+    v1: Vec<PathBuf>,
+    v2: Option<PathBuf>,
 }
 
-fn parse_hierarchies(mounts: &str) -> Vec<PathBuf> {
-    let mut versions = (Vec::new(), Vec::new());
-    for line in mounts.lines() {
-        let mut fields = line.split(' ').skip(1);
-        let (Some(path), Some(kind)) = (fields.next(), fields.next()) else { continue };
-        match kind {
-            "cgroup" => versions.0.push(PathBuf::from(path)),
-            "cgroup2" => versions.1.push(PathBuf::from(path)),
-            _ => {}
+impl Hierarchies {
+    /// Reads the mount table.
+    pub fn mounted() -> Result<Self> {
+        let table = "/proc/thread-self/mounts";
+        Ok(Self::parse(&fs::read_to_string(table).with_context(|| format!("read {table}"))?))
+    }
+
+    fn parse(mounts: &str) -> Self {
+        let mut found = Self::default();
+        for line in mounts.lines() {
+            let mut fields = line.split(' ').skip(1);
+            match (fields.next(), fields.next()) {
+                (Some(path), Some("cgroup")) => found.v1.push(path.into()),
+                (Some(path), Some("cgroup2")) if found.v2.is_none() => found.v2 = Some(path.into()),
+                _ => {}
+            }
+        }
+        found
+    }
+
+    /// The cgroup v2 hierarchy, if it is the only one. On a hybrid host it has no controllers.
+    #[must_use]
+    pub fn unified(&self) -> Option<&Path> {
+        self.v2.as_deref().filter(|_| self.v1.is_empty())
+    }
+
+    /// The hierarchies that have the controllers.
+    pub fn roots(&self) -> impl Iterator<Item = &Path> {
+        self.v1.iter().map(PathBuf::as_path).chain(self.unified())
+    }
+}
+
+/// A cgroup of a cluster, in every hierarchy.
+#[derive(Clone, Debug)]
+pub struct Cgroup {
+    /// The cluster's systemd scope, relative to a hierarchy's root.
+    scope: Option<PathBuf>,
+    /// The cluster's cgroup without systemd. Nodes started by 0.1.0 are there on every host.
+    unmanaged: PathBuf,
+    /// This cgroup, relative to the cluster's.
+    below: PathBuf,
+}
+
+impl Cgroup {
+    /// The cgroup of a whole cluster.
+    #[must_use]
+    pub fn cluster(paths: &Paths) -> Self {
+        let scope = systemd::is_booted().then(|| systemd::scope_cgroup(paths.name()));
+        Self { scope, unmanaged: paths.cgroup().into(), below: PathBuf::new() }
+    }
+
+    /// The cgroup of a node and its pods.
+    #[must_use]
+    pub fn node(paths: &Paths, node: &str) -> Self {
+        Self::cluster(paths).child(node)
+    }
+
+    /// The cgroup of a node's own processes.
+    #[must_use]
+    pub fn system(paths: &Paths, node: &str) -> Self {
+        Self::node(paths, node).child("system")
+    }
+
+    fn child(mut self, name: &str) -> Self {
+        self.below.push(name);
+        self
+    }
+
+    /// Path relative to a hierarchy's root.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.scope.as_ref().unwrap_or(&self.unmanaged).join(&self.below)
+    }
+
+    /// Moves this process into the cgroup, creating it if necessary.
+    pub fn enter(&self) -> Result<()> {
+        let hierarchies = Hierarchies::mounted()?;
+        hierarchies.v1.iter().try_for_each(|root| self.enter_v1(root))?;
+        hierarchies.unified().map_or(Ok(()), |root| self.enter_v2(root))
+    }
+
+    fn enter_v1(&self, root: &Path) -> Result<()> {
+        let mut cgroup = root.to_owned();
+        for (depth, name) in self.path().iter().enumerate() {
+            let parent = cgroup.clone();
+            cgroup.push(name);
+            create(&cgroup)?;
+            if depth == 0 && self.scope.is_none() && cgroup.join("cpu.shares").exists() {
+                write(&cgroup.join("cpu.shares"), CPU_SHARES)?;
+            }
+            // A v1 cpuset accepts no process until it has CPUs and memory nodes.
+            for file in ["cpuset.cpus", "cpuset.mems"] {
+                if fs::read_to_string(cgroup.join(file)).is_ok_and(|own| own.trim().is_empty()) {
+                    let source = parent.join(file);
+                    let inherited = fs::read_to_string(&source).with_context(|| format!("read {}", source.display()))?;
+                    write(&cgroup.join(file), &inherited)?;
+                }
+            }
+        }
+        join(&cgroup)
+    }
+
+    fn enter_v2(&self, root: &Path) -> Result<()> {
+        let cgroup = root.join(self.path());
+        create(&cgroup)?;
+        // First, because a cgroup that has processes cannot enable controllers for its children.
+        join(&cgroup)?;
+        // Everything above a delegated scope belongs to systemd.
+        let top = self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
+        let ancestors: Vec<&Path> = cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
+        for ancestor in ancestors.into_iter().rev() {
+            for controller in CONTROLLERS {
+                // Not every host has every controller. The kubelet reports a limit that it cannot set.
+                let _ = fs::write(ancestor.join("cgroup.subtree_control"), format!("+{controller}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The directories that the cgroup may have.
+    fn directories(&self) -> Result<Vec<PathBuf>> {
+        let hierarchies = Hierarchies::mounted()?;
+        let clusters = || self.scope.iter().chain([&self.unmanaged]);
+        Ok(hierarchies.roots().flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below))).collect())
+    }
+
+    /// The processes in the cgroup and its descendants.
+    pub fn processes(&self) -> Result<BTreeSet<i32>> {
+        Ok(processes(&self.directories()?))
+    }
+
+    /// Kills every process in the cgroup and its descendants, and removes them.
+    pub fn destroy(&self) -> Result<()> {
+        let (directories, deadline) = (self.directories()?, Instant::now() + KILL_DEADLINE);
+        loop {
+            let left = processes(&directories);
+            if left.is_empty() {
+                break;
+            }
+            if Instant::now() > deadline {
+                bail!("processes {left:?} of cgroup {} do not exit", self.path().display());
+            }
+            for pid in left {
+                // It may have exited since it was listed.
+                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let mut cgroups = Vec::new();
+        for directory in &directories {
+            walk(directory, &mut |cgroup| cgroups.push(cgroup.to_owned()));
+        }
+        cgroups.iter().rev().try_for_each(|cgroup| remove_group(cgroup, deadline))
+    }
+}
+
+/// Moves the supervisor into its place in the cluster's scope, so that it outlives the login that started it.
+pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
+    let cgroup = Cgroup::cluster(paths).child("supervisor");
+    let Some(scope) = &cgroup.scope else { return Ok(()) };
+    let hierarchies = Hierarchies::mounted()?;
+    // On a hybrid host systemd tracks processes in the v2 hierarchy.
+    if let Some(tracking) = hierarchies.v2.as_ref().filter(|_| hierarchies.unified().is_none()) {
+        let scope = tracking.join(scope);
+        if scope.exists() {
+            join(&scope)?;
         }
     }
-    // On a hybrid machine the version 2 mount has no controllers; version 1 does the work.
-    if versions.0.is_empty() { versions.1 } else { versions.0 }
+    cgroup.enter()
 }
 
-/// Moves this process into `relative` of every hierarchy, making the groups.
-pub fn enter(relative: &str) -> Result<()> {
-    for root in hierarchies()? {
-        let group = root.join(relative);
-        make(&root, &group)?;
-        let file = group.join("cgroup.procs");
-        fs::write(&file, std::process::id().to_string()).with_context(|| format!("join cgroup {}", group.display()))?;
+/// Whether the cluster's systemd scope has processes, and therefore exists.
+pub(super) fn is_scope_populated(paths: &Paths) -> Result<bool> {
+    let scope = systemd::scope_cgroup(paths.name());
+    let directories: Vec<PathBuf> = Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
+    Ok(!processes(&directories).is_empty())
+}
+
+/// Kills every process of a cluster and removes its cgroups and its scope. Not for a process of that cluster.
+pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
+    let cluster = Cgroup::cluster(paths);
+    cluster.destroy()?;
+    if cluster.scope.is_some() {
+        systemd::stop_scope(paths.name())?;
+    }
+    for root in Hierarchies::mounted()?.roots() {
+        // The parent of all clusters; it stays while another cluster uses it.
+        let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
     }
     Ok(())
 }
 
-fn make(root: &Path, group: &Path) -> Result<()> {
-    fs::create_dir_all(group).with_context(|| format!("make cgroup {}", group.display()))?;
-    let mut ancestors: Vec<_> = group.ancestors().take_while(|path| *path != root).collect();
-    ancestors.reverse();
-    if let Some(shares) = ancestors.first().map(|top| top.join("cpu.shares")).filter(|shares| shares.exists()) {
-        fs::write(&shares, CPU_SHARES).with_context(|| format!("write {}", shares.display()))?;
-    }
-    for path in ancestors {
-        // A cpuset group takes no process before it has CPUs and memory nodes; they come from its parent.
-        for file in ["cpuset.cpus", "cpuset.mems"] {
-            let own = path.join(file);
-            if fs::read_to_string(&own).is_ok_and(|text| text.trim().is_empty()) {
-                let parent = path.parent().context("a cgroup has a parent")?.join(file);
-                fs::write(&own, fs::read(&parent)?).with_context(|| format!("write {}", own.display()))?;
-            }
-        }
-        enable_controllers(path);
-    }
-    Ok(())
+fn create(cgroup: &Path) -> Result<()> {
+    fs::create_dir_all(cgroup).with_context(|| format!("create cgroup {}", cgroup.display()))
 }
 
-/// In version 2 a group's children have a controller only where the group passes it on.
-fn enable_controllers(group: &Path) {
-    if let Some(parent) = group.parent() {
-        let control = parent.join("cgroup.subtree_control");
-        if control.exists() && parent != Path::new(HIERARCHIES) {
-            for controller in ["cpu", "memory", "pids", "cpuset"] {
-                // Not every kernel has every controller; the kubelet names those it misses.
-                let _ = fs::write(&control, format!("+{controller}"));
-            }
-        }
-    }
+fn join(cgroup: &Path) -> Result<()> {
+    write(&cgroup.join("cgroup.procs"), &std::process::id().to_string())
 }
 
-/// Processes anywhere below `relative`, of every hierarchy.
-pub fn processes(relative: &str) -> Result<BTreeSet<i32>> {
+fn write(file: &Path, value: &str) -> Result<()> {
+    fs::write(file, value).with_context(|| format!("write {}", file.display()))
+}
+
+fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
-    for root in hierarchies()? {
-        walk(&root.join(relative), &mut |group| {
-            let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-            found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+    for directory in directories {
+        walk(directory, &mut |cgroup| {
+            let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+            // A process outside this PID namespace is listed as 0, which `kill` takes for the caller's process group.
+            found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
         });
     }
-    Ok(found)
+    found
 }
 
-/// Kills every process below `relative` and removes the groups.
-pub fn destroy(relative: &str) -> Result<()> {
-    let deadline = Instant::now() + KILL_DEADLINE;
-    loop {
-        let left = processes(relative)?;
-        if left.is_empty() {
-            break;
-        }
-        if Instant::now() > deadline {
-            bail!("processes {left:?} of cgroup {relative} do not end");
-        }
-        for pid in left {
-            // It may have ended since it was listed.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    for root in hierarchies()? {
-        let mut groups = Vec::new();
-        walk(&root.join(relative), &mut |group| groups.push(group.to_owned()));
-        for group in groups.iter().rev() {
-            remove_group(group, deadline)?;
-        }
-    }
-    Ok(())
-}
-
-/// A group is busy for a moment after its last process has gone.
+/// A cgroup is busy for a moment after its last process has exited.
 fn remove_group(group: &Path, deadline: Instant) -> Result<()> {
     loop {
         match fs::remove_dir(group) {
@@ -144,7 +266,7 @@ fn remove_group(group: &Path, deadline: Instant) -> Result<()> {
     }
 }
 
-/// Visits a group and all below it, parents first. A group that is gone is no mistake.
+/// Visits a cgroup and its descendants, parents first. One that does not exist is skipped.
 fn walk(group: &Path, visit: &mut dyn FnMut(&Path)) {
     if !group.is_dir() {
         return;
@@ -162,20 +284,45 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    fn system(scope: Option<&str>) -> Cgroup {
+        Cgroup { scope: scope.map(PathBuf::from), unmanaged: "kontiki/dev".into(), below: "server-1/system".into() }
+    }
+
     #[test]
     fn clusters_weigh_more_than_one_thread_of_a_busy_machine() {
         let root = tempfile::tempdir().unwrap();
         let all = root.path().join("kontiki");
         fs::create_dir(&all).unwrap();
         fs::write(all.join("cpu.shares"), "1024").unwrap();
-        make(root.path(), &all.join("dev/server-1/system")).unwrap();
+        system(None).enter_v1(root.path()).unwrap();
         assert_eq!(fs::read_to_string(all.join("cpu.shares")).unwrap(), CPU_SHARES);
     }
 
     #[test]
+    fn an_empty_v2_cpuset_needs_nothing_from_the_root() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("kontiki")).unwrap();
+        fs::write(root.path().join("kontiki/cpuset.cpus"), "\n").unwrap();
+        system(None).enter_v2(root.path()).unwrap();
+        assert!(root.path().join("kontiki/dev/server-1/system/cgroup.procs").exists());
+    }
+
+    #[test]
+    fn nothing_is_written_above_a_delegated_scope() {
+        let root = tempfile::tempdir().unwrap();
+        system(Some("system.slice/dev.scope")).enter_v2(root.path()).unwrap();
+        let is_written = |cgroup: &str| root.path().join(cgroup).join("cgroup.subtree_control").exists();
+        let cgroups = ["", "system.slice", "system.slice/dev.scope", "system.slice/dev.scope/server-1"];
+        assert_eq!(cgroups.map(is_written), [false, false, true, true]);
+    }
+
+    #[test]
     fn version_1_wins_on_a_hybrid_machine() {
-        let mounts = "cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        assert_eq!(parse_hierarchies(mounts), [PathBuf::from("/sys/fs/cgroup/cpu")]);
-        assert_eq!(parse_hierarchies("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n"), [PathBuf::from(HIERARCHIES)]);
+        let hybrid =
+            Hierarchies::parse("cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\ncgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n");
+        assert_eq!(hybrid.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup/cpu")]);
+        assert_eq!(hybrid.unified(), None);
+        let unified = Hierarchies::parse("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\ncgroup2 /run/cilium/cgroupv2 cgroup2 rw 0 0\n");
+        assert_eq!(unified.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup")]);
     }
 }

@@ -94,6 +94,10 @@ pub struct Report {
 #[must_use]
 pub fn diagnose(seen: &Observed) -> Report {
     let name = &seen.name;
+    if is_stopped(seen) {
+        let line = format!("cluster {name} is stopped; `kontiki up --name {name}` starts it");
+        return Report { healthy: false, lines: vec![line], advice: Vec::new() };
+    }
     let mut advice = Vec::new();
     if !seen.supervised {
         advice.push(format!("nobody watches over the nodes: `kontiki up --name {name}` starts the supervisor"));
@@ -114,6 +118,11 @@ pub fn diagnose(seen: &Observed) -> Report {
     let healthy = advice.is_empty();
     lines.insert(0, format!("cluster {name}: {}", if healthy { "all is well" } else { "something is wrong" }));
     Report { healthy, lines, advice }
+}
+
+/// Whether nothing runs and nothing is trying to: after `down --keep-data`, a reboot, or `node stop` of every node.
+fn is_stopped(seen: &Observed) -> bool {
+    seen.nodes.iter().all(|node| node.process == Process::Stopped || node.process == Process::Down && !seen.supervised)
 }
 
 fn servers(seen: &Observed, advice: &mut Vec<String>) -> String {

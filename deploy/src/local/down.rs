@@ -3,14 +3,19 @@
 use std::{
     fs,
     io::{self, ErrorKind},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context, Result};
-use nix::sys::signal::Signal;
+use nix::{mount::umount, sys::signal::Signal};
 
-use super::{cgroup, kubelet_folder, link, lock, mounts, namesake, paths::Paths, provision, supervisor, trouble};
+use super::{
+    cgroup::{self, Cgroup},
+    link, lock, namesake, node_root,
+    paths::{DEFAULT_STATE, Paths},
+    provision, supervisor, trouble,
+};
 use crate::kubeconfig;
 
 /// How long the supervisor may take to end by itself.
@@ -19,6 +24,8 @@ const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
 /// What is left of a cluster.
 #[derive(Debug)]
 pub enum Left {
+    /// There was no such cluster.
+    NoCluster,
     /// Nothing.
     Nothing,
     /// Its data in this folder, as was asked for.
@@ -29,20 +36,41 @@ pub enum Left {
 
 /// Stops a cluster and removes it; `keep_data` leaves its data for the next `up`.
 pub fn run(name: &str, keep_data: bool) -> Result<Left> {
-    remove(&Paths::new(name)?, keep_data)
+    let paths = Paths::new(name)?;
+    let left = remove(&paths, keep_data)?;
+    remove_shared_directories(&paths);
+    Ok(left)
 }
 
 fn remove(paths: &Paths, keep_data: bool) -> Result<Left> {
     let _lock = lock::take(paths)?;
     namesake::check(paths)?;
+    let exists = paths.parts().iter().any(|part| part.exists()) || !Cgroup::cluster(paths).processes()?.is_empty();
     end_supervisor(paths, SUPERVISOR_DEADLINE)?;
-    cgroup::destroy(&paths.cgroup())?;
+    cgroup::remove_cluster(paths)?;
     link::remove(&paths.link())?;
-    mounts::remove_places(paths);
-    kubelet_folder::leave(paths);
+    node_root::clean_host(paths);
     let context = provision::read_shape(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |shape| shape.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
-    if keep_data { Ok(Left::Data(paths.root().to_path_buf())) } else { remove_data(paths) }
+    match (exists, keep_data) {
+        (false, _) => Ok(Left::NoCluster),
+        (true, true) => Ok(Left::Data(paths.root().to_path_buf())),
+        (true, false) => remove_data(paths),
+    }
+}
+
+/// Removes the directories that all clusters share, if they are empty. Each call fails harmlessly on one that is in use.
+fn remove_shared_directories(paths: &Paths) {
+    if paths.root().parent() == Some(Path::new(DEFAULT_STATE)) {
+        let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
+    }
+    // `ip netns add` and the next `up` create and mount it again.
+    if let Some(namespaces) = paths.link().parent()
+        && fs::read_dir(namespaces).is_ok_and(|mut entries| entries.next().is_none())
+        && umount(namespaces).is_ok()
+    {
+        let _ = fs::remove_dir(namespaces);
+    }
 }
 
 /// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.

@@ -5,6 +5,7 @@
 //! for a child of its own.
 
 use std::{
+    os::unix::process::ExitStatusExt,
     path::PathBuf,
     process::{Command, ExitCode},
 };
@@ -13,7 +14,10 @@ use anyhow::{Context, Result};
 use kontiki_kubelet::open_files;
 use nix::sched::{CloneFlags, unshare};
 
-use super::{cgroup, paths::Paths};
+use super::{
+    cgroup::{Cgroup, Hierarchies},
+    paths::Paths,
+};
 use crate::files::{PUBLIC, write_atomically};
 
 /// This program, to start it once more. A file that was replaced meanwhile is found through the kernel alone.
@@ -26,7 +30,14 @@ pub(super) fn this_program() -> PathBuf {
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
     open_files.map_or(Ok(()), open_files::lower).context("set the node's limit of open files")?;
     let paths = Paths::new(cluster)?;
-    cgroup::enter(&paths.node_system_cgroup(node))?;
+    let mut cgroup_root = Cgroup::node(&paths, node).path();
+    if Hierarchies::mounted()?.unified().is_some() {
+        // The kubelet and libcontainer enable controllers from the root down, so the node's cgroup has to be their root.
+        Cgroup::node(&paths, node).enter()?;
+        unshare(CloneFlags::CLONE_NEWCGROUP).context("create the node's cgroup namespace")?;
+        cgroup_root = PathBuf::from("/");
+    }
+    Cgroup::system(&paths, node).enter()?;
     unshare(
         CloneFlags::CLONE_NEWNS
             | CloneFlags::CLONE_NEWUTS
@@ -36,7 +47,8 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
     )
     .context("make the node's namespaces (needs root)")?;
     let mut init = Command::new(this_program())
-        .args(["node-init", "--cluster", cluster, "--node", node])
+        .args(["node-init", "--cluster", cluster, "--node", node, "--cgroup-root"])
+        .arg(cgroup_root)
         .spawn()
         .context("start the node's init")?;
     if let Err(error) = write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC) {
@@ -45,5 +57,6 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
         return Err(error);
     }
     let status = init.wait().context("wait for the node's init")?;
-    Ok(ExitCode::from(u8::try_from(status.code().unwrap_or(1)).unwrap_or(1)))
+    let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
+    Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }

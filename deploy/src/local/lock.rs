@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
+    io::ErrorKind,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -11,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 
 use super::paths::Paths;
+use crate::files::create_directory;
 
 /// How long the one before may take: a supervisor and its nodes have some time to end.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -31,10 +33,14 @@ pub fn take(paths: &Paths) -> Result<Lock> {
 fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
     let path = paths.lock();
     let folder = path.parent().context("a lock lies in a folder")?;
-    fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
     let end = Instant::now() + deadline;
     loop {
+        create_directory(folder)?;
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
+        // The `down` of the last other cluster has just removed the directory.
+        if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) && Instant::now() < end {
+            continue;
+        }
         let file = file.with_context(|| format!("open {}", path.display()))?;
         // Whoever had it has removed the file: it may be another one by now.
         if let Ok(file) = Flock::lock(file, FlockArg::LockExclusiveNonblock)

@@ -4,17 +4,19 @@
 //! included, and the node's mounts and interfaces vanish with the last of them.
 
 use std::{
-    collections::HashMap,
-    fs::{self, OpenOptions},
-    os::fd::AsFd,
-    process::{Child, Command, ExitCode, Stdio},
+    fs,
+    os::{
+        fd::AsFd,
+        unix::{fs::symlink, process::ExitStatusExt},
+    },
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitCode, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
 use nix::{
     errno::Errno,
-    mount::{MsFlags, mount},
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::{
         signal::{SigSet, Signal, kill},
@@ -24,26 +26,53 @@ use nix::{
     unistd::{Pid, sethostname},
 };
 
-use super::{egress, grace, kubelet_folder, launch::this_program, link, mounts, paths::Paths, provision};
-use crate::shape::{IpFamily, Mount, Node, Shape};
+use super::{
+    crash_loop::{self, Backoff},
+    egress, grace, link, node_root,
+    paths::Paths,
+    provision,
+};
+use crate::{
+    files::{create_directory, open_log},
+    shape::{IpFamily, Node, Shape},
+};
 
-/// First and longest wait before a process that ended is started again.
-const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// A process that ran this long begins again with the first wait.
-const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// How long processes may take to end when the node is stopped; pods have their own time before it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// The process that has the pods.
 const AGENT: &str = "agent";
-/// Folders that are empty in a fresh machine.
-const VOLATILE: [&str; 1] = ["/run"];
+/// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
+const PROGRAM: &str = "/run/kontiki-init/kontiki";
+
+/// What the init needs to know besides the cluster's shape.
+#[derive(Debug)]
+pub struct Options {
+    /// Name of the cluster.
+    pub cluster: String,
+    /// Name of the node.
+    pub node: String,
+    /// The node's cgroup, as seen in the node. Without it the agent uses the one in its settings.
+    pub cgroup_root: Option<String>,
+    /// Files and directories of the host that settings in the environment refer to.
+    pub setting_paths: Vec<PathBuf>,
+}
+
+/// The node that this process is the init of.
+struct Machine {
+    paths: Paths,
+    shape: Shape,
+    node: Node,
+    cgroup_root: Option<String>,
+}
 
 /// One process that belongs to the node.
 struct Part {
     name: &'static str,
     child: Option<Child>,
     started: Instant,
-    delay: Duration,
+    /// Where the output of the current run starts in the log.
+    log_start: u64,
+    backoff: Backoff,
     start_at: Option<Instant>,
 }
 
@@ -68,51 +97,49 @@ impl Stage {
 }
 
 /// Runs the node until SIGTERM.
-pub fn run(cluster: &str, node: &str) -> Result<ExitCode> {
-    let paths = Paths::new(cluster)?;
+pub fn run(options: Options) -> Result<ExitCode> {
+    let Options { cluster, node, cgroup_root, setting_paths } = options;
+    let paths = Paths::new(&cluster)?;
     let shape = provision::read_shape(&paths)?;
-    let node = shape.node(node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
-    prepare(&paths, &node, shape.ip_family)?;
-    egress::prepare_node(&shape)?;
-    kubelet_folder::bind(&paths, &node.name)?;
-    // Collectors of logs look there, and each node has its own.
-    let logs = Mount { from: paths.pod_logs(&node.name), to: "/var/log".into(), read_only: false, receives_mounts: false };
-    fs::create_dir_all(&logs.from).with_context(|| format!("make {}", logs.from.display()))?;
-    mounts::bind(&paths, &[vec![logs], shape.extras(&node.name).mounts].concat())?;
+    let node = shape.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
+    let machine = Machine { paths, shape, node, cgroup_root };
+    prepare(&machine, &setting_paths)?;
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
         signals.add(signal);
     }
     signals.thread_block().context("block signals")?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).context("open a signalfd")?;
-    supervise(&paths, &shape, &node, &signals)
+    supervise(&machine, &signals)
 }
 
-fn prepare(paths: &Paths, node: &Node, ip_family: IpFamily) -> Result<()> {
-    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
-        .context("make the node's mounts private")?;
-    link::attach(&paths.link(), &node.name, node.address, ip_family)?;
+fn prepare(machine: &Machine, setting_paths: &[PathBuf]) -> Result<()> {
+    let Machine { paths, shape, node, .. } = machine;
+    link::attach(&paths.link(), &node.name, node.address, shape.ip_family)?;
     sethostname(&node.name).context("set the host name")?;
-    mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, None::<&str>)
-        .context("mount /proc")?;
-    for folder in VOLATILE {
-        mount(Some("tmpfs"), folder, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=755"))
-            .with_context(|| format!("mount a tmpfs at {folder}"))?;
+    let enable = |setting: &str| fs::write(setting, "1").with_context(|| format!("write {setting}"));
+    enable("/proc/sys/net/ipv4/ip_forward")?;
+    if shape.ip_family == IpFamily::Dual {
+        enable("/proc/sys/net/ipv6/conf/all/forwarding")?;
     }
-    fs::create_dir_all("/run/netns").context("make /run/netns")?;
-    fs::create_dir_all("/run/lock").context("make /run/lock")?;
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("let the node forward packets")?;
-    if ip_family == IpFamily::Dual {
-        fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").context("let the node forward packets of IPv6")?;
-    }
-    let hosts = paths.node_etc(&node.name).join("hosts");
-    mount(Some(&hosts), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>).context("bind /etc/hosts")
+    egress::prepare_node(shape)?;
+    node_root::enter(paths, shape, &node.name, setting_paths)?;
+    Path::new(PROGRAM).parent().map_or(Ok(()), create_directory)?;
+    symlink("/proc/self/exe", PROGRAM).with_context(|| format!("create the link {PROGRAM}"))
 }
 
-fn supervise(paths: &Paths, shape: &Shape, node: &Node, signals: &SignalFd) -> Result<ExitCode> {
+fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
+    let Machine { paths, node, .. } = machine;
     let names = node.role.processes();
     let now = Instant::now();
-    let new = |name: &&'static str| Part { name, child: None, started: now, delay: RESTART_DELAY.0, start_at: Some(now) };
+    let new = |name: &&'static str| Part {
+        name,
+        child: None,
+        started: now,
+        log_start: 0,
+        backoff: Backoff::default(),
+        start_at: Some(now),
+    };
     let mut parts: Vec<Part> = names.iter().map(new).collect();
     let mut stage = Stage::Up;
     loop {
@@ -122,7 +149,7 @@ fn supervise(paths: &Paths, shape: &Shape, node: &Node, signals: &SignalFd) -> R
         match stage {
             Stage::Up => {
                 for part in parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now)) {
-                    start(part, paths, shape, node, now);
+                    start(part, machine, now);
                 }
             }
             Stage::Pods(at) if now >= at || !runs(Some(AGENT)) => {
@@ -140,7 +167,7 @@ fn supervise(paths: &Paths, shape: &Shape, node: &Node, signals: &SignalFd) -> R
                 stage = Stage::Pods(Instant::now() + grace::shutdown_grace(paths, &node.name));
             }
         }
-        reap(&mut parts)?;
+        reap(&mut parts, machine)?;
     }
 }
 
@@ -166,91 +193,76 @@ fn wait(signals: &SignalFd, parts: &[Part], stage: Stage) -> Result<()> {
 }
 
 /// Starts a process, or tries again later: the end of this one would be that of every container.
-fn start(part: &mut Part, paths: &Paths, shape: &Shape, node: &Node, now: Instant) {
+fn start(part: &mut Part, machine: &Machine, now: Instant) {
     part.started = now;
-    match spawn(part.name, paths, shape, node) {
+    part.log_start = crash_loop::log_end(&machine.paths.node_log(&machine.node.name, part.name));
+    match spawn(part.name, machine) {
         Ok(child) => {
             part.child = Some(child);
             part.start_at = None;
         }
         Err(error) => {
             eprintln!("{} cannot be started: {error:#}", part.name);
-            schedule_restart(part, now);
+            schedule_restart(part, machine, Some(format!("{error:#}")));
         }
     }
 }
 
-fn spawn(name: &str, paths: &Paths, shape: &Shape, node: &Node) -> Result<Child> {
-    let log_path = paths.node_log(&node.name, name);
-    let log = OpenOptions::new().create(true).append(true).open(&log_path);
-    let log = log.with_context(|| format!("open {}", log_path.display()))?;
+fn spawn(name: &str, machine: &Machine) -> Result<Child> {
+    let Machine { paths, shape, node, cgroup_root } = machine;
+    let log = open_log(&paths.node_log(&node.name, name))?;
     let errors = log.try_clone().context("share the log")?;
-    let mut command = Command::new(this_program());
+    let mut command = Command::new(PROGRAM);
     egress::configure_process(shape, name, &mut command);
     command
         .arg(name)
         .arg("--config")
         .arg(paths.node_etc(&node.name).join(format!("{name}.yaml")))
+        .args(cgroup_root.iter().filter(|_| name == AGENT).map(|root| format!("--cgroup-root={root}")))
+        // It names a directory of the host.
+        .env_remove("TMPDIR")
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(log)
         .stderr(errors)
         .spawn()
-        .context("start the program")
+        .with_context(|| format!("start {PROGRAM}"))
 }
 
-/// Reaps whatever has ended: the node's own processes and orphans that the kernel gave to PID 1.
-fn reap(parts: &mut [Part]) -> Result<()> {
-    let now = Instant::now();
-    let mut by_pid: HashMap<i32, &mut Part> = parts
-        .iter_mut()
-        .filter_map(|part| part.child.as_ref().map(|child| pid_of(child).as_raw()).map(|pid| (pid, part)))
-        .collect();
+/// Reaps the processes that have exited: the node's own, and orphans that the kernel gave to PID 1.
+fn reap(parts: &mut [Part], machine: &Machine) -> Result<()> {
     loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+        let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(()),
-            Ok(status) => {
-                if let Some(part) = status.pid().and_then(|pid| by_pid.remove(&pid.as_raw())) {
-                    eprintln!("{} ended: {status:?}", part.name);
-                    schedule_restart(part, now);
-                }
-            }
-            Err(Errno::EINTR) => {}
+            Ok(ended) => ended,
+            Err(Errno::EINTR) => continue,
             Err(error) => return Err(error).context("reap processes"),
+        };
+        let (pid, status) = match ended {
+            WaitStatus::Exited(pid, code) => (pid, ExitStatus::from_raw(code << 8)),
+            WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
+            _ => continue,
+        };
+        if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
+            eprintln!("{} ended: {ended:?}", part.name);
+            let log = machine.paths.node_log(&machine.node.name, part.name);
+            let error = crash_loop::is_failure(status).then(|| crash_loop::logged_error(&log, part.log_start, status));
+            schedule_restart(part, machine, error);
         }
     }
 }
 
-fn schedule_restart(part: &mut Part, now: Instant) {
+/// `error` is why the process failed, if it did.
+fn schedule_restart(part: &mut Part, machine: &Machine, error: Option<String>) {
     part.child = None;
-    if now.duration_since(part.started) >= STABLE_AFTER {
-        part.delay = RESTART_DELAY.0;
+    part.start_at = Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));
+    if let Some(error) = error.filter(|_| part.backoff.is_crash_loop())
+        && let Err(error) = crash_loop::report(&machine.paths, &machine.node.name, &format!("the {}", part.name), &error)
+    {
+        eprintln!("{error:#}");
     }
-    part.start_at = Some(now + part.delay);
-    part.delay = (part.delay * 2).min(RESTART_DELAY.1);
 }
 
 fn pid_of(child: &Child) -> Pid {
     Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_process_that_crashes_at_once_waits_longer_each_time_and_a_stable_one_does_not() {
-        let now = Instant::now();
-        let mut part = Part { name: "agent", child: None, started: now, delay: RESTART_DELAY.0, start_at: None };
-        schedule_restart(&mut part, now);
-        schedule_restart(&mut part, now);
-        assert_eq!(part.start_at, Some(now + RESTART_DELAY.0 * 2));
-        for _ in 0..20 {
-            schedule_restart(&mut part, now);
-        }
-        assert_eq!(part.start_at, Some(now + RESTART_DELAY.1));
-        let later = now + STABLE_AFTER;
-        schedule_restart(&mut part, later);
-        assert_eq!(part.start_at, Some(later + RESTART_DELAY.0));
-    }
 }

@@ -15,6 +15,9 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Variable that moves the folder of all local clusters.
 pub const STATE: &str = "KONTIKI_STATE";
 
+/// Directory of all local clusters unless [`STATE`] is set.
+pub const DEFAULT_STATE: &str = "/var/lib/kontiki/clusters";
+
 /// Folder that holds all local clusters; [`STATE`] moves it.
 pub fn state_root() -> Result<PathBuf> {
     state_root_of(std::env::var_os(STATE))
@@ -24,7 +27,7 @@ pub fn state_root() -> Result<PathBuf> {
 fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
     match variable.filter(|path| !path.is_empty()) {
         Some(path) => std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display())),
-        None => Ok("/var/lib/kontiki/clusters".into()),
+        None => Ok(DEFAULT_STATE.into()),
     }
 }
 
@@ -164,6 +167,18 @@ impl Paths {
         Some(self.node(node).join("api.sock")).filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
     }
 
+    /// The node's root file system (`root`) and the writable layers of its overlays.
+    #[must_use]
+    pub fn node_file_system(&self, node: &str) -> PathBuf {
+        self.node(node).join("fs")
+    }
+
+    /// File with the error of a node's process that keeps exiting.
+    #[must_use]
+    pub fn crash_loop(&self, node: &str) -> PathBuf {
+        self.node(node).join("crash-loop")
+    }
+
     /// File that keeps a node from being started.
     #[must_use]
     pub fn stopped(&self, node: &str) -> PathBuf {
@@ -176,19 +191,13 @@ impl Paths {
         Path::new("/run/netns").join(format!("kontiki-{}", self.name))
     }
 
-    /// cgroup of the cluster relative to a hierarchy's root.
+    /// cgroup of the cluster on a host without systemd, relative to a hierarchy's root.
     #[must_use]
     pub fn cgroup(&self) -> String {
         format!("kontiki/{}", self.name)
     }
 
-    /// cgroup of a node's own processes relative to a hierarchy's root; pods lie beside it.
-    #[must_use]
-    pub fn node_system_cgroup(&self, node: &str) -> String {
-        format!("{}/system", self.node_cgroup(node))
-    }
-
-    /// cgroup of a node relative to a hierarchy's root.
+    /// cgroup of a node on a host without systemd, relative to a hierarchy's root.
     #[must_use]
     pub fn node_cgroup(&self, node: &str) -> String {
         format!("kontiki/{}/{node}", self.name)

@@ -1,31 +1,71 @@
-//! What a machine must have before a local cluster is started, all that is missing at once.
+//! Checks that the host can run a local cluster, and loads the kernel modules that it needs.
 
-use std::{fs, path::Path};
+use std::{
+    ffi::OsString,
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
 
 use anyhow::{Result, bail};
 
-/// Programs that a node calls, and the Debian package of each.
-const PROGRAMS: [(&str, &str); 2] = [("nft", "nftables"), ("ip", "iproute2")];
+use super::cgroup::Hierarchies;
 
-/// Checks the machine. The error says what is missing and how to get it.
-pub fn check() -> Result<()> {
-    let mut missing = Vec::new();
+/// Programs that a node runs, and the Debian package of each.
+const PROGRAMS: [(&str, &str); 2] = [("nft", "nftables"), ("ip", "iproute2")];
+/// The kernel loads further modules, such as those of nftables expressions, on first use.
+const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
+/// Searched after `PATH`, which has no `sbin` directories after a plain `su`.
+const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Fails unless the process runs as root.
+pub fn require_root() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        missing.push("root: namespaces, cgroups and nftables need it (run it with sudo)".to_owned());
+        bail!("local clusters need root, for namespaces, cgroups and nftables: run this command with sudo");
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders: Vec<_> = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
+    Ok(())
+}
+
+/// Prepares and checks the host. The error lists everything that is missing and how to get it.
+pub fn check() -> Result<()> {
+    require_root()?;
+    let modprobe_output = load_modules();
+    let mut missing = Vec::new();
     for (program, package) in PROGRAMS {
-        if !folders.iter().any(|folder| folder.join(program).is_file()) {
+        if !search_directories().any(|directory| directory.join(program).is_file()) {
             missing.push(format!("the program {program} (Debian and Ubuntu: apt-get install {package})"));
         }
     }
     let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    if !file_systems.lines().any(|line| line.ends_with("overlay")) && !Path::new("/sys/module/overlay").exists() {
-        missing.push("the overlay file system of the kernel (modprobe overlay)".to_owned());
+    if !file_systems.lines().any(|line| line.ends_with("\toverlay")) {
+        missing.push(format!("the kernel's overlay file system ({modprobe_output})"));
     }
-    if super::cgroup::hierarchies().map_or(true, |roots| roots.is_empty()) {
+    if Hierarchies::mounted()?.roots().next().is_none() {
         missing.push("cgroups (nothing of type cgroup or cgroup2 is mounted)".to_owned());
     }
     if missing.is_empty() { Ok(()) } else { bail!("this machine lacks:\n  - {}", missing.join("\n  - ")) }
+}
+
+/// The `PATH` of a cluster's processes.
+pub(super) fn search_path() -> OsString {
+    // No element contains the separator: each comes from splitting or is a constant.
+    std::env::join_paths(search_directories()).unwrap_or_default()
+}
+
+fn search_directories() -> impl Iterator<Item = PathBuf> {
+    let inherited: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
+    inherited.into_iter().filter(|directory| directory.is_absolute()).chain(SYSTEM_PATH.map(PathBuf::from))
+}
+
+/// Loads the modules that are not listed yet, and returns what modprobe reported. Its failure is not an error by itself:
+/// a module that is built into the kernel may be unlisted, on a host that has no modprobe.
+fn load_modules() -> String {
+    let unlisted: Vec<&str> = MODULES.into_iter().filter(|module| !Path::new("/sys/module").join(module).exists()).collect();
+    if unlisted.is_empty() {
+        return String::new();
+    }
+    match Command::new("modprobe").arg("-a").args(unlisted).env("PATH", search_path()).stdin(Stdio::null()).output() {
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
+        Err(error) => format!("run modprobe: {error}"),
+    }
 }

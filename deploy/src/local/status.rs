@@ -36,7 +36,8 @@ pub fn observe(cluster: &str) -> Result<Observed> {
             told: None,
         });
     }
-    let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's authority")?;
+    let ca_file = paths.pki().join("ca.crt");
+    let authority = std::fs::read_to_string(&ca_file).with_context(|| format!("read {}", ca_file.display()))?;
     let probe = Probe::new(&authority)?;
     let name = cluster.to_owned();
     link::inside(&paths.link(), async move |_| {

@@ -4,9 +4,9 @@
 //! Nodes outlive it: one that is started after another was killed finds them running and goes on watching over them.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{BufRead, BufReader, Read, Seek, Write},
-    os::{fd::AsFd, unix::process::CommandExt},
+    os::fd::AsFd,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
@@ -17,21 +17,24 @@ use kontiki_kubelet::open_files;
 use nix::{
     fcntl::{Flock, FlockArg},
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    unistd::dup2_stdout,
+    unistd::{dup2_stdout, setsid},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    cgroup, egress, forwarder,
+    cgroup::{self, Cgroup},
+    crash_loop::{self, Backoff},
+    egress, forwarder,
     launch::this_program,
     link,
     paths::{Paths, STATE, state_root},
-    provision, trouble,
+    preflight, provision, systemd, trouble,
 };
-use crate::shape::Node;
+use crate::{
+    files::{create_directory, open_log},
+    shape::Node,
+};
 
-/// First and longest wait before a node that ended is started again.
-const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// How often a file or a process that another process changes is looked at.
 const POLL: Duration = Duration::from_millis(10);
 /// How often a node that is nobody's child, or was stopped, is looked at.
@@ -44,18 +47,25 @@ const READY: &str = "ready";
 
 /// Starts a supervisor that outlives this process, and waits until it serves. The error is what it died of.
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
-    let log = OpenOptions::new().create(true).append(true).open(paths.supervisor_log());
-    let log = log.with_context(|| format!("open {}", paths.supervisor_log().display()))?;
-    let mut child = Command::new(this_program())
+    let log_path = paths.supervisor_log();
+    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
+    let mut command = if systemd::is_booted() && !cgroup::is_scope_populated(paths)? {
+        systemd::stop_scope(name)?;
+        systemd::run_in_scope(name, &this_program())
+    } else {
+        Command::new(this_program())
+    };
+    let program = command.get_program().to_owned();
+    let mut child = command
         .args(["supervise", "--cluster", name])
         .env(STATE, state_root()?)
+        .env("PATH", preflight::search_path())
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log)
-        .process_group(0)
         .spawn()
-        .context("start the supervisor")?;
+        .with_context(|| format!("start the supervisor with {}", program.display()))?;
     let output = child.stdout.take().context("the supervisor has no output")?;
     let heard = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], PollTimeout::from(START_DEADLINE));
     let mut said = String::new();
@@ -67,9 +77,8 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
     }
     // It may have ended by itself.
     let _ = child.kill();
-    child.wait().context("wait for the supervisor's end")?;
-    let log = fs::read_to_string(paths.supervisor_log()).unwrap_or_default();
-    bail!("{}", log.lines().last().unwrap_or("the supervisor does not start").trim_start_matches("kontiki: "))
+    let status = child.wait().context("wait for the supervisor's end")?;
+    bail!(crash_loop::logged_error(&log_path, log_start, status))
 }
 
 /// Tells who started this process, who may be gone, that it serves. What is printed later goes to the log.
@@ -80,11 +89,11 @@ fn announce() -> Result<()> {
 
 /// Process identifier of a cluster's supervisor, if one runs.
 pub fn running(paths: &Paths) -> Result<Option<i32>> {
-    let Ok(mut file) = OpenOptions::new().read(true).write(true).open(paths.supervisor_lock()) else {
+    let Ok(mut file) = File::open(paths.supervisor_lock()) else {
         return Ok(None);
     };
     let mut text = String::new();
-    file.read_to_string(&mut text).context("read the supervisor's lock file")?;
+    file.read_to_string(&mut text).with_context(|| format!("read {}", paths.supervisor_lock().display()))?;
     // Shared: another one who looks must not be taken for the supervisor, whose number may be any process's by now.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(_) => Ok(None),
@@ -107,9 +116,8 @@ fn take_lock(paths: &Paths) -> Result<Flock<File>> {
     let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
         bail!("another supervisor of this cluster runs");
     };
-    lock.set_len(0)?;
-    lock.rewind()?;
-    write!(lock, "{}", std::process::id())?;
+    let written = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
+    written.with_context(|| format!("write {}", path.display()))?;
     Ok(lock)
 }
 
@@ -121,6 +129,9 @@ pub fn run(name: &str, cancel: CancellationToken) -> BoxFuture<'_, Result<()>> {
 async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
     let _lock = take_lock(&paths)?;
+    // Leaves the terminal of `kontiki up`. It fails only if this process already leads a process group.
+    let _ = setsid();
+    cgroup::enter_as_supervisor(&paths)?;
     let shape = provision::read_shape(&paths)?;
     // A port that is taken is the usual obstacle: it is found before anything is made.
     let listeners = forwarder::listen(&shape)?;
@@ -136,10 +147,9 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     while nodes.join_next().await.is_some() {}
     forwarder.join().await;
     egress.await.context("stop the egress services")?;
-    let (left, link_path) = (paths.clone(), paths.link());
     tokio::task::spawn_blocking(move || {
-        cgroup::destroy(&left.cgroup())?;
-        link::remove(&link_path)
+        shape.nodes().iter().try_for_each(|node| Cgroup::node(&paths, &node.name).destroy())?;
+        link::remove(&paths.link())
     })
     .await
     .context("remove the link")?
@@ -148,28 +158,25 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
 /// Starts a node again and again until `cancel`.
 async fn run_node(paths: Paths, cluster: String, node: Node, cancel: CancellationToken) {
     watch_over_what_runs(&paths, &node, &cancel).await;
-    let mut delay = RESTART_DELAY.0;
+    let mut backoff = Backoff::default();
     while !cancel.is_cancelled() {
         if trouble::is_stopped(&paths, &node) {
-            delay = RESTART_DELAY.0;
-            tokio::select! {
-                () = cancel.cancelled() => {}
-                () = tokio::time::sleep(LOOK) => {}
-            }
+            backoff = Backoff::default();
+            cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await;
             continue;
         }
         let started = Instant::now();
-        if let Err(error) = run_node_once(&paths, &cluster, &node, &cancel).await {
+        let ran = run_node_once(&paths, &cluster, &node, &cancel).await;
+        let delay = backoff.exited(started.elapsed(), ran.is_err());
+        if let Err(error) = ran {
             tracing::error!(node = %node.name, "{error:#}");
+            if backoff.is_crash_loop()
+                && let Err(error) = crash_loop::report(&paths, &node.name, "the init", &format!("{error:#}"))
+            {
+                tracing::error!(node = %node.name, "{error:#}");
+            }
         }
-        if started.elapsed() > RESTART_DELAY.1 {
-            delay = RESTART_DELAY.0;
-        }
-        tokio::select! {
-            () = cancel.cancelled() => {}
-            () = tokio::time::sleep(delay) => {}
-        }
-        delay = (delay * 2).min(RESTART_DELAY.1);
+        cancel.run_until_cancelled(tokio::time::sleep(delay)).await;
     }
 }
 
@@ -192,12 +199,12 @@ async fn watch_over_what_runs(paths: &Paths, node: &Node, cancel: &CancellationT
 }
 
 async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &CancellationToken) -> Result<()> {
-    let group = paths.node_cgroup(&node.name);
+    let cgroup = Cgroup::node(paths, &node.name);
     // A node that died may have left containers and groups; a machine that is switched on has none.
-    tokio::task::spawn_blocking(move || cgroup::destroy(&group)).await.context("clean up the node")??;
-    fs::create_dir_all(paths.node(&node.name)).context("make the node's folder")?;
-    let log_path = paths.node(&node.name).join("init.log");
-    let log = OpenOptions::new().create(true).append(true).open(&log_path).context("open the node's log")?;
+    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("clean up the node")??;
+    create_directory(&paths.node(&node.name))?;
+    let log_path = paths.node_log(&node.name, "init");
+    let (log, log_start) = (open_log(&log_path)?, crash_loop::log_end(&log_path));
     // This process has raised its own.
     let open_files = open_files::before().map(|files| format!("--open-files={files}"));
     let mut child = tokio::process::Command::new(this_program())
@@ -211,7 +218,11 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
     tracing::info!(node = %node.name, "node started");
     tokio::select! {
         status = child.wait() => {
-            tracing::warn!(node = %node.name, status = ?status.context("wait for the node")?, "node ended; it is started again");
+            let status = status.context("wait for the node")?;
+            if crash_loop::is_failure(status) {
+                bail!(crash_loop::logged_error(&log_path, log_start, status));
+            }
+            tracing::warn!(node = %node.name, %status, "node ended; it is started again");
             Ok(())
         }
         () = cancel.cancelled() => stop_node(paths, node, &mut child).await,
@@ -220,8 +231,8 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
 
 /// A cluster that goes away needs no orderly end of each pod: the power is switched off.
 async fn stop_node(paths: &Paths, node: &Node, child: &mut tokio::process::Child) -> Result<()> {
-    let group = paths.node_cgroup(&node.name);
-    tokio::task::spawn_blocking(move || cgroup::destroy(&group)).await.context("stop the node")??;
+    let cgroup = Cgroup::node(paths, &node.name);
+    tokio::task::spawn_blocking(move || cgroup.destroy()).await.context("stop the node")??;
     child.wait().await.context("wait for the node")?;
     Ok(())
 }
@@ -235,7 +246,7 @@ mod tests {
     fn somebody_else_who_looks_is_no_supervisor() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
-        fs::create_dir(paths.root()).unwrap();
+        std::fs::create_dir(paths.root()).unwrap();
         let held = take_lock(&paths).unwrap();
         assert_eq!(running(&paths).unwrap(), i32::try_from(std::process::id()).ok());
         drop(held);

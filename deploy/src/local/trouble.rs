@@ -18,8 +18,8 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{cgroup, grace, link::INTERFACE, namesake, paths::Paths, provision};
-use crate::shape::Node;
+use super::{cgroup::Cgroup, grace, link::INTERFACE, namesake, paths::Paths, provision};
+use crate::{files::remove_if_exists, shape::Node};
 
 /// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
 pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
     let init = fs::read_to_string(paths.init_pid(&node.name)).ok()?.trim().parse().ok()?;
     // A number is used again: only a process of the node's own group is its init.
-    cgroup::processes(&paths.node_system_cgroup(&node.name)).ok()?.contains(&init).then_some(init)
+    Cgroup::system(paths, &node.name).processes().ok()?.contains(&init).then_some(init)
 }
 
 /// Whether a process was paused.
@@ -91,10 +91,7 @@ pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
 
 /// Lets a stopped node be started.
 pub fn start(paths: &Paths, node: &Node) -> Result<()> {
-    match fs::remove_file(paths.stopped(&node.name)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).with_context(|| format!("start {}", node.name)),
-        _ => Ok(()),
-    }
+    remove_if_exists(&paths.stopped(&node.name))
 }
 
 /// Ends a node in order; it stays down.
@@ -131,7 +128,7 @@ fn crash(paths: &Paths, node: &Node) -> Result<()> {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.split('\0').nth(1).is_some_and(|word| node.role.processes().contains(&word))
     };
-    let processes: Vec<i32> = cgroup::processes(&paths.node_system_cgroup(&node.name))?.into_iter().filter(is_ours).collect();
+    let processes: Vec<i32> = Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect();
     if processes.is_empty() {
         bail!("no process of Kontiki runs on {}", node.name);
     }
@@ -139,7 +136,7 @@ fn crash(paths: &Paths, node: &Node) -> Result<()> {
 }
 
 fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
-    let processes = cgroup::processes(&paths.node_cgroup(&node.name))?;
+    let processes = Cgroup::node(paths, &node.name).processes()?;
     if processes.is_empty() {
         bail!("{} does not run", node.name);
     }

@@ -7,27 +7,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
-use indicatif::{ProgressBar, ProgressStyle};
+use anyhow::{Context, Result, anyhow, bail};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use kontiki_api::resources::NODES;
 use kontiki_client::ListParams;
 use serde::Deserialize;
 
 use super::{
-    addons,
+    addons, crash_loop, down,
     forwarder::{probe::Probe, services},
-    link, lock, mounts, namesake,
+    link, lock, namesake, node_root,
     paths::Paths,
     provision, supervisor, trouble, upgrade,
 };
 use crate::{
     kubeconfig::{self, Access},
     pki::Pair,
-    shape::{API_PORT, Shape},
+    shape::{API_PORT, KUBELET_PORT, Node, Shape},
 };
 
 /// How long a cluster may take until every server is ready.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// How long one attempt to connect to a kubelet may take.
+const CONNECT_DEADLINE: Duration = Duration::from_millis(250);
 /// Wait between two looks.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -35,39 +37,60 @@ const POLL: Duration = Duration::from_millis(20);
 /// `registries` names a file with mirrors for the nodes.
 pub fn run(shape: &Shape, registries: Option<&Path>) -> Result<()> {
     shape.validate()?;
-    mounts::check(shape)?;
+    node_root::check(shape)?;
     link::check(shape.ip_family)?;
-    let began = Instant::now();
-    let progress = ProgressBar::new(u64::from(shape.servers));
-    progress.set_style(ProgressStyle::with_template("{msg} {pos}/{len}")?);
-    progress.set_message("keys and settings");
+    let config = kubeconfig::default_path()?;
+    kubeconfig::check(&config)?;
     let paths = Paths::new(&shape.name)?;
+    let is_new = !paths.root().exists();
+    let began = Instant::now();
     let (administrator, authority) = start(&paths, shape, registries)?;
+    let summary = match wait(&paths, shape, &authority, began) {
+        Ok(summary) => summary,
+        // It holds no data yet, and its supervisor would keep the settings that made it fail.
+        Err(error) if is_new && crash_loop::check(&paths, shape).is_err() => {
+            return Err(match down::run(&shape.name, false) {
+                Ok(_) => error,
+                Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
+            });
+        }
+        Err(error) => return Err(error),
+    };
+    let context = shape.context();
+    let server = format!("https://127.0.0.1:{}", shape.port);
+    kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
+    for line in summary {
+        println!("cluster {}: {line}", shape.name);
+    }
+    println!("kubectl's current context is {context} in {}", config.display());
+    Ok(())
+}
+
+/// Waits until the cluster is usable and runs this version; returns the lines of a summary.
+fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result<Vec<String>> {
+    let progress = ProgressBar::new(u64::from(shape.servers)).with_finish(ProgressFinish::AndClear);
+    progress.set_style(ProgressStyle::with_template("{msg} {pos}/{len}")?);
     progress.set_message("servers ready");
-    wait_ready(&paths, shape, &authority, &progress)?;
+    wait_ready(paths, shape, authority, &progress)?;
     let servers_after = began.elapsed();
     progress.set_length(shape.nodes().len() as u64);
     progress.set_position(0);
     progress.set_message("nodes Ready");
-    wait_nodes(&paths, shape, &progress)?;
-    let replaced = upgrade::replace_other_nodes(&paths, shape, |node| {
+    wait_nodes(paths, shape, &progress)?;
+    let replaced = upgrade::replace_other_nodes(paths, shape, |node| {
         progress.set_message(format!("{} gets this version", node.name));
-        wait_ready(&paths, shape, &authority, &progress)?;
-        wait_nodes(&paths, shape, &progress)
+        wait_ready(paths, shape, authority, &progress)?;
+        wait_nodes(paths, shape, &progress)
     })?;
-    addons::apply(&paths, shape)?;
-    progress.finish_and_clear();
-    let config = kubeconfig::default_path()?;
-    let context = shape.context();
-    let server = format!("https://127.0.0.1:{}", shape.port);
-    kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
-    println!("cluster {}: {} servers ready after {:.1} s", shape.name, shape.servers, servers_after.as_secs_f32());
-    println!("cluster {}: {} nodes Ready after {:.1} s", shape.name, shape.nodes().len(), began.elapsed().as_secs_f32());
+    addons::apply(paths, shape)?;
+    let mut summary = vec![
+        format!("{} servers ready after {:.1} s", shape.servers, servers_after.as_secs_f32()),
+        format!("{} nodes Ready after {:.1} s", shape.nodes().len(), began.elapsed().as_secs_f32()),
+    ];
     if replaced > 0 {
-        println!("cluster {}: {replaced} nodes ran another version and were started again with this one", shape.name);
+        summary.push(format!("{replaced} nodes ran another version and were started again with this one"));
     }
-    println!("kubectl's current context is {context} in {}", config.display());
-    Ok(())
+    Ok(summary)
 }
 
 /// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
@@ -79,13 +102,14 @@ fn start(paths: &Paths, shape: &Shape, registries: Option<&Path>) -> Result<(Pai
     for node in shape.nodes() {
         trouble::start(paths, &node)?;
     }
+    crash_loop::clear(paths, shape)?;
     upgrade::end_other_supervisor(paths)?;
     if supervisor::running(paths)?.is_none()
         && let Err(error) = supervisor::start(paths, &shape.name)
     {
         if is_new {
             // It never ran: the next one may have another port, or other nodes.
-            fs::remove_file(paths.shape()).context("forget a cluster that did not start")?;
+            fs::remove_file(paths.shape()).with_context(|| format!("remove {}", paths.shape().display()))?;
         }
         return Err(error);
     }
@@ -103,24 +127,52 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
     }
     let probe = Probe::new(authority)?;
     let servers: Vec<_> = shape.server_nodes();
-    let (count, progress) = (servers.len(), progress.clone());
-    let ready = link::inside(&paths.link(), async move |_| {
-        loop {
-            let asks = servers.iter().map(|node| probe.is_ready(SocketAddr::from((node.address, API_PORT))));
-            let ready = futures::future::join_all(asks).await.into_iter().filter(|ready| *ready).count();
-            progress.set_position(ready as u64);
-            if ready == count || Instant::now() > end {
-                return Ok(ready);
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .context("ask the servers")?;
+    let count = servers.len();
+    let ready = poll_in_link(paths, shape, count, progress, async move || {
+        let probes = servers.iter().map(|node| probe.is_ready(SocketAddr::from((node.address, API_PORT))));
+        futures::future::join_all(probes).await.into_iter().filter(|ready| *ready).count()
+    })?;
     if ready < count {
         let nodes = paths.nodes();
         bail!("{ready} of {count} servers were ready after {DEADLINE:?}; their logs lie below {}", nodes.display());
     }
     Ok(())
+}
+
+/// Polls `ready` in the link's namespace until it returns `count` or [`DEADLINE`] passes, and returns the last value.
+/// Fails as soon as a node reports a crash loop.
+fn poll_in_link(
+    paths: &Paths,
+    shape: &Shape,
+    count: usize,
+    progress: &ProgressBar,
+    ready: impl AsyncFn() -> usize + Send + 'static,
+) -> Result<usize> {
+    let (link, paths, shape, progress) = (paths.link(), paths.clone(), shape.clone(), progress.clone());
+    link::inside(&link, async move |_| {
+        let poll = async {
+            loop {
+                let ready = ready().await;
+                progress.set_position(ready as u64);
+                if ready >= count {
+                    return;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let crash = async {
+            loop {
+                if let Err(error) = crash_loop::check(&paths, &shape) {
+                    return error;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        tokio::select! {
+            error = crash => Err(error),
+            _ = tokio::time::timeout(DEADLINE, poll) => Ok(usize::try_from(progress.position())?),
+        }
+    })
 }
 
 /// What matters of a node.
@@ -148,23 +200,23 @@ impl NodeStatus {
     }
 }
 
+async fn has_kubelet(node: &Node) -> bool {
+    let connect = tokio::net::TcpStream::connect((node.address, KUBELET_PORT));
+    matches!(tokio::time::timeout(CONNECT_DEADLINE, connect).await, Ok(Ok(_)))
+}
+
 fn wait_nodes(paths: &Paths, shape: &Shape, progress: &ProgressBar) -> Result<()> {
-    let end = Instant::now() + DEADLINE;
     let client = services::client(paths, shape)?;
-    let (count, progress) = (shape.nodes().len(), progress.clone());
-    let ready = link::inside(&paths.link(), async move |_| {
-        let mut ready = 0;
-        while ready < count && Instant::now() < end {
-            // A server that is being started may refuse; the deadline ends it.
-            if let Ok(nodes) = client.list::<NodeStatus>(NODES, "", &ListParams::default()).await {
-                ready = nodes.items.iter().filter(|node| node.is_ready()).count();
-                progress.set_position(ready as u64);
-            }
-            tokio::time::sleep(POLL).await;
-        }
-        Ok(ready)
-    })
-    .context("ask for the nodes")?;
+    let nodes = shape.nodes();
+    let count = nodes.len();
+    let ready = poll_in_link(paths, shape, count, progress, async move || {
+        // A server that is starting may refuse the request.
+        let listed = client.list::<NodeStatus>(NODES, "", &ListParams::default()).await;
+        let ready = listed.map_or(0, |listed| listed.items.iter().filter(|node| node.is_ready()).count());
+        // After a restart of the cluster, a Node is still Ready from the last run before its kubelet has started.
+        let serving = futures::future::join_all(nodes.iter().map(has_kubelet)).await;
+        ready.min(serving.into_iter().filter(|serving| *serving).count())
+    })?;
     if ready < count {
         let nodes = paths.nodes();
         bail!("{ready} of {count} nodes were Ready after {DEADLINE:?}; their logs lie below {}", nodes.display());

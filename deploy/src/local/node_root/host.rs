@@ -1,54 +1,33 @@
-//! Folders and files of the host that a node sees at places of its own.
+//! The host's root file system as a node's: the layout of clusters created by 0.1.0, whose `hostPath` data is on the host.
 //!
-//! Nodes see the host's files; a place that is not there has to be made on the host. What was made
-//! is written down first, so that [`remove_places`] takes it away again, whatever happened between.
+//! A missing mount point has to be created on the host. It is recorded first, so that [`remove_mount_points`] removes it
+//! however the cluster ended.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs,
     io::Write,
-    os::{fd::AsRawFd, unix::fs::OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail};
-use nix::{
-    libc::O_PATH,
-    mount::{MsFlags, mount},
+use anyhow::{Context, Result};
+use nix::mount::MsFlags;
+
+use super::{bind::Bind, kubelet_directory, mount_volatile, set_propagation};
+use crate::{
+    files::{create_directory, open_log},
+    local::paths::Paths,
+    shape::Mount,
 };
 
-use super::paths::Paths;
-use crate::shape::{Mount, Shape};
-
-/// Checks that all that nodes are to see is there.
-pub fn check(shape: &Shape) -> Result<()> {
-    let missing = |mount: &&Mount| !mount.from.exists();
-    let all: Vec<_> = shape.extras.values().flat_map(|extras| &extras.mounts).filter(missing).collect();
-    match all.first() {
-        None => Ok(()),
-        Some(mount) => {
-            bail!("{} is to be seen as {} by a node, and is not there: make it first", mount.from.display(), mount.to.display())
-        }
-    }
-}
-
-/// Shows a node what the shape says. To be called in the node's own mount namespace.
-pub fn bind(paths: &Paths, mounts: &[Mount]) -> Result<()> {
-    let said = |one: &Mount| format!("show {} as {}", one.from.display(), one.to.display());
-    // All are looked up first: what is shown may hide where another one comes from.
-    let open = |one: &Mount| File::options().read(true).custom_flags(O_PATH).open(&one.from).with_context(|| said(one));
-    let sources = mounts.iter().map(open).collect::<Result<Vec<_>>>()?;
-    for (one, source) in mounts.iter().zip(&sources) {
-        let said = || said(one);
-        make_place(paths, &one.to, source.metadata()?.is_dir()).with_context(said)?;
-        let source = format!("/proc/self/fd/{}", source.as_raw_fd());
-        mount(Some(source.as_str()), &one.to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-            .with_context(said)?;
-        if one.read_only {
-            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            mount(None::<&str>, &one.to, None::<&str>, flags, None::<&str>).with_context(said)?;
-        }
-    }
-    Ok(())
+/// Makes the node's mounts over the host's.
+pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
+    set_propagation(Path::new("/"), MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
+    mount_volatile()?;
+    kubelet_directory::bind(paths, node)?;
+    let hosts =
+        Mount { from: paths.node_etc(node).join("hosts"), to: "/etc/hosts".into(), read_only: false, receives_mounts: false };
+    let binds = [&hosts].into_iter().chain(mounts).map(Bind::open).collect::<Result<Vec<_>>>()?;
+    binds.iter().try_for_each(|bind| bind.attach(|path, is_directory| create_mount_point(paths, path, is_directory)))
 }
 
 /// Paths that have to be made, the outermost first.
@@ -59,30 +38,18 @@ fn missing(place: &Path) -> Vec<PathBuf> {
     missing
 }
 
-fn make_place(paths: &Paths, place: &Path, is_folder: bool) -> Result<()> {
+fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result<()> {
     let missing = missing(place);
-    let Some((last, folders)) = missing.split_last() else { return Ok(()) };
-    let mut list = OpenOptions::new().create(true).append(true).open(paths.made_places())?;
-    for path in &missing {
-        writeln!(list, "{}", path.display())?;
-    }
-    list.sync_data()?;
-    for folder in folders {
-        make_folder(folder)?;
-    }
-    if is_folder { make_folder(last) } else { fs::write(last, b"").map_err(Into::into) }
+    let Some((last, parents)) = missing.split_last() else { return Ok(()) };
+    let mut list = open_log(&paths.made_places())?;
+    let recorded = missing.iter().try_for_each(|path| writeln!(list, "{}", path.display())).and_then(|()| list.sync_data());
+    recorded.with_context(|| format!("write {}", paths.made_places().display()))?;
+    parents.last().map_or(Ok(()), |parent| create_directory(parent))?;
+    if is_directory { create_directory(last) } else { fs::write(last, b"").with_context(|| format!("create {}", last.display())) }
 }
 
-/// Another node may make the same one.
-fn make_folder(path: &Path) -> Result<()> {
-    match fs::create_dir(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(error.into()),
-        _ => Ok(()),
-    }
-}
-
-/// Removes the places that were made; one that somebody has put something into stays.
-pub fn remove_places(paths: &Paths) {
+/// Removes the mount points that were created. One that is not empty stays.
+pub(super) fn remove_mount_points(paths: &Paths) {
     let list = fs::read_to_string(paths.made_places()).unwrap_or_default();
     let mut places: Vec<&Path> = list.lines().map(Path::new).collect();
     places.sort_by_key(|place| std::cmp::Reverse(place.components().count()));
@@ -110,11 +77,11 @@ mod tests {
         let there = folder.path().join("there");
         fs::create_dir(&there).unwrap();
         for to in [there.join("a/b"), there.clone(), there.join("kept")] {
-            make_place(&paths, &to, true).unwrap();
+            create_mount_point(&paths, &to, true).unwrap();
         }
         fs::write(there.join("kept/mine"), "x").unwrap();
         assert!(there.join("a/b").is_dir());
-        remove_places(&paths);
+        remove_mount_points(&paths);
         assert!(!there.join("a").exists() && there.join("kept/mine").exists());
     }
 }

@@ -1,7 +1,7 @@
-//! The folder where manifests of storage drivers expect a kubelet's files: each node sees its own there.
+//! `/var/lib/kubelet` on the host, as a mount point for nodes that share the host's root file system.
 //!
-//! On the host it has to exist. It is made with the first cluster and goes with the last: each leaves a file of its own in it,
-//! for the kernel takes a mount away from all nodes whose place is removed.
+//! The first such cluster creates it and the last one removes it. Each leaves a marker file in it, because removing a
+//! mount point on the host unmounts it in every node.
 
 use std::{fs, io, path::Path};
 
@@ -9,10 +9,10 @@ use anyhow::{Context, Result};
 use nix::mount::{MsFlags, mount};
 use sha2::{Digest, Sha256};
 
-use super::paths::Paths;
+use crate::local::paths::Paths;
 
 /// As `--root-dir` of Kubernetes' kubelet.
-const PLACE: &str = "/var/lib/kubelet";
+pub(super) const PLACE: &str = "/var/lib/kubelet";
 /// What the names of the clusters' own files begin with.
 const MARK: &str = ".kontiki-";
 

@@ -1,0 +1,41 @@
+//! The local clusters in the state directory.
+
+use std::{fs, io::ErrorKind};
+
+use anyhow::{Context, Result};
+
+use super::{
+    paths::{Paths, state_root},
+    provision, trouble,
+};
+use crate::shape::Shape;
+
+/// One cluster.
+#[derive(Debug)]
+pub struct Entry {
+    /// Its name.
+    pub name: String,
+    /// Its shape and the number of its nodes that run, or why its shape cannot be read.
+    pub state: Result<(Shape, usize)>,
+}
+
+/// All clusters, sorted by name.
+pub fn clusters() -> Result<Vec<Entry>> {
+    let root = state_root()?;
+    let entries = match fs::read_dir(&root) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("read {}", root.display()))?,
+    };
+    let paths = entries.flatten().filter_map(|entry| Paths::below(&root, entry.file_name().to_str()?).ok());
+    let mut clusters: Vec<Entry> = paths.filter(|paths| paths.shape().exists()).map(|paths| entry(&paths)).collect();
+    clusters.sort_by(|left, right| left.name.cmp(&right.name));
+    Ok(clusters)
+}
+
+fn entry(paths: &Paths) -> Entry {
+    let state = provision::read_shape(paths).map(|shape| {
+        let running = shape.nodes().iter().filter(|node| trouble::running(paths, node).is_some()).count();
+        (shape, running)
+    });
+    Entry { name: paths.name().to_owned(), state }
+}

@@ -1,0 +1,70 @@
+//! The file system that a node sees.
+//!
+//! A node has a root file system of its own ([`private`]), except in a cluster created by 0.1.0, whose nodes see the
+//! host's ([`host`]). Either way it has its own `/proc`, `/run`, `/var/log` and `/var/lib/kubelet`, and its `extraMounts`.
+
+mod bind;
+mod host;
+mod kubelet_directory;
+mod private;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use super::{cgroup::Hierarchies, paths::Paths};
+use crate::{
+    files::create_directory,
+    shape::{Mount, NodeRoot, Shape},
+};
+
+/// Checks that the source of every `extraMounts` entry exists.
+pub(super) fn check(shape: &Shape) -> Result<()> {
+    match shape.extras.values().flat_map(|extras| &extras.mounts).find(|mount| !mount.from.exists()) {
+        Some(mount) => bail!("{} is to be mounted at {} in a node, but does not exist", mount.from.display(), mount.to.display()),
+        None => Ok(()),
+    }
+}
+
+/// Sets up a node's mounts. To be called by its init, in the node's mount namespace. `setting_paths` are files of the host
+/// that settings in the environment refer to; the node sees them at the same paths.
+pub(super) fn enter(paths: &Paths, shape: &Shape, node: &str, setting_paths: &[PathBuf]) -> Result<()> {
+    let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
+    let logs = Mount { from: paths.pod_logs(node), to: "/var/log".into(), read_only: false, receives_mounts: false };
+    create_directory(&logs.from)?;
+    let mounts = [vec![logs], shape.extras(node).mounts].concat();
+    match shape.node_root {
+        NodeRoot::Host => host::enter(paths, node, &mounts)?,
+        NodeRoot::Private => private::enter(paths, node, &mounts, setting_paths)?,
+    }
+    // A new mount shows the root of the node's cgroup namespace, so the node cannot change the host's cgroups.
+    unified.map_or(Ok(()), |at| {
+        umount2(&at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
+        mount_new("cgroup2", &at, MsFlags::MS_NOEXEC, "")
+    })
+}
+
+/// Removes what the nodes of a cluster created outside its directory.
+pub(super) fn clean_host(paths: &Paths) {
+    host::remove_mount_points(paths);
+    kubelet_directory::leave(paths);
+}
+
+/// Mounts the node's `/proc` and an empty `/run`.
+fn mount_volatile() -> Result<()> {
+    mount_new("proc", Path::new("/proc"), MsFlags::MS_NOEXEC, "")?;
+    mount_new("tmpfs", Path::new("/run"), MsFlags::empty(), "mode=755")?;
+    ["/run/netns", "/run/lock"].iter().try_for_each(|directory| create_directory(Path::new(directory)))
+}
+
+fn mount_new(kind: &str, at: &Path, flags: MsFlags, options: &str) -> Result<()> {
+    create_directory(at)?;
+    mount(Some(kind), at, Some(kind), flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options))
+        .with_context(|| format!("mount {kind} at {}", at.display()))
+}
+
+fn set_propagation(at: &Path, flags: MsFlags) -> Result<()> {
+    mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
+        .with_context(|| format!("set the mount propagation of {}", at.display()))
+}
