@@ -31,6 +31,9 @@ const DEPTH_MAX: usize = 64;
 /// Why bytes are no object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
+    /// There are no bytes.
+    #[error("empty data")]
+    Empty,
     /// They do not begin as they should.
     #[error("provided data does not appear to be a protobuf message, expected prefix 6b 38 73 00")]
     Magic,
@@ -62,7 +65,7 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
 
 /// Reads an object; `older` knows the types of versions that are served no more, by version and kind.
 pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static Type>) -> Result<Value, ProtobufError> {
-    let unknown = bytes.strip_prefix(MAGIC).ok_or(ProtobufError::Magic)?;
+    let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() { ProtobufError::Empty } else { ProtobufError::Magic })?;
     let type_meta = Parts::bytes_of(unknown, 1)?;
     let (api_version, kind) = (text(Parts::bytes_of(type_meta, 1)?)?, text(Parts::bytes_of(type_meta, 2)?)?);
     let raw = Parts::bytes_of(unknown, 2)?;

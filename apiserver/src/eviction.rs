@@ -43,8 +43,7 @@ const PROCESSING_SECONDS: u32 = 10;
 /// Evicts a pod.
 pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept_without_tables(&call.headers)?;
-    let body = body::json(call)?;
-    let mut eviction: Value = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
+    let mut eviction = body::value(call, "Eviction")?;
     let (name, version) = (call.info.name.as_str(), text(&eviction, "/apiVersion"));
     if !matches!(version, "" | "policy/v1" | "policy/v1beta1") {
         let scheme = "k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30";

@@ -106,9 +106,12 @@ pub struct Decoded {
 /// 400 BadRequest: no JSON, another kind, a field of the wrong type, or, if that is asked for, a
 /// field that is unknown or given twice.
 pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
-    let unrecognized =
-        |error: String| unrecognized(expected.kind, body, &format!("couldn't get version/kind; json parse error: {error}"));
-    judge(walk_text(body, expected.type_).map_err(unrecognized)?, expected, validation)
+    match walk_text(body, expected.type_) {
+        Ok(walked) => judge(walked, expected, validation),
+        // Go decodes `null`, which an empty YAML document converts to, as an object without fields.
+        Err(_) if body.trim_ascii() == b"null" => decode_object(Map::new(), expected, validation),
+        Err(error) => Err(unparsable(expected.kind, body, &error)),
+    }
 }
 
 /// The same for a body that was an object in another encoding.
@@ -190,8 +193,15 @@ pub(crate) fn unhandled((kind, version): (&str, &str), expected: &str, error: &s
     Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {expected}: {error}"))
 }
 
-/// Refuses a body of which nobody can say what it is.
-pub(crate) fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
+/// Rejects a body that is not a JSON object; `expected` is the endpoint's kind.
+#[must_use]
+pub fn unparsable(expected: &str, body: &[u8], error: &str) -> Status {
+    unrecognized(expected, body, &format!("couldn't get version/kind; json parse error: {error}"))
+}
+
+/// Rejects a body whose kind cannot be determined; `expected` is the endpoint's kind.
+#[must_use]
+pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
     let summary = summarize(body);
     Status::bad_request(format!("the object provided is unrecognized (must be of type {expected}): {error} ({summary})"))
 }

@@ -16,7 +16,7 @@ use kontiki_api::{
     schema::Type,
     status::Status,
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::{
     options::{self, WriteOptions},
@@ -70,11 +70,14 @@ pub struct Target {
 /// 422 for its options, 400 for its body.
 pub fn read(call: &Call) -> Result<Applied, Status> {
     let options = options::of_write(call, "PatchOptions", true)?;
-    let document = yaml::decode(&call.body).map_err(|error| Status::bad_request(format!("error decoding YAML: {error}")))?;
-    if !document.value.is_object() {
-        return Err(Status::bad_request("error decoding YAML: the body is not an object"));
-    }
-    Ok(Applied { config: document.value, options, repeated: document.repeated, now: Timestamp::now() })
+    let undecodable = |error: &str| Status::bad_request(format!("error decoding YAML: {error}"));
+    let document = yaml::decode(&call.body).map_err(|error| undecodable(&format!("error converting YAML to JSON: {error}")))?;
+    let config = match document.value {
+        Value::Null => Value::Object(Map::new()),
+        object @ Value::Object(_) => object,
+        _ => return Err(undecodable("the body is not an object")),
+    };
+    Ok(Applied { config, options, repeated: document.repeated, now: Timestamp::now() })
 }
 
 impl Applied {

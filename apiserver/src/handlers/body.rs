@@ -1,6 +1,6 @@
 //! Bodies of requests, in any encoding.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Duration};
 
 use bytes::Bytes;
 use http::header;
@@ -20,6 +20,10 @@ use crate::{
 };
 
 const YAML: &str = "application/yaml";
+/// Bytes of an oversized body that are read and discarded before its stream is reset.
+const DISCARD_BYTES_MAX: usize = 256 << 20;
+/// How long the response to an oversized body waits for the upload to end.
+const DISCARD_WAIT: Duration = Duration::from_secs(1);
 
 /// Reads a body that is on its way. One that comes in one piece, as most do, is not copied.
 ///
@@ -27,7 +31,7 @@ const YAML: &str = "application/yaml";
 /// 413 for one that is too long, 504 for one that does not come in time, 400 where it breaks off.
 pub async fn receive<B>(mut body: B) -> Result<Bytes, Status>
 where
-    B: http_body::Body<Data = Bytes> + Unpin,
+    B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: std::fmt::Display,
 {
     let reading = async {
@@ -48,7 +52,25 @@ where
         }
     };
     let late = |_| Status::timeout("the body of the request did not come in time", 0);
-    tokio::time::timeout(BODY_DEADLINE, reading).await.map_err(late)?
+    let received = tokio::time::timeout(BODY_DEADLINE, reading).await.map_err(late)?;
+    if received.as_ref().is_err_and(|status| status.code == 413) {
+        // The task outlives this wait.
+        let _ = tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).await;
+    }
+    received
+}
+
+/// Reads the rest of a body. Dropping it resets the HTTP/2 stream or the HTTP/1.1 connection, and a client that is still sending
+/// then reports the reset instead of the response.
+async fn discard(mut body: impl http_body::Body<Data = Bytes> + Unpin) {
+    let reading = async {
+        let mut discarded = 0;
+        while discarded < DISCARD_BYTES_MAX {
+            let Some(Ok(frame)) = body.frame().await else { break };
+            discarded += frame.data_ref().map_or(0, Bytes::len);
+        }
+    };
+    let _ = tokio::time::timeout(BODY_DEADLINE, reading).await;
 }
 
 async fn next_piece<B>(body: &mut B) -> Result<Option<Bytes>, Status>
@@ -79,18 +101,15 @@ pub fn media_type(call: &Call) -> Cow<'_, str> {
     if media.bytes().any(|byte| byte.is_ascii_uppercase()) { media.to_ascii_lowercase().into() } else { media.into() }
 }
 
-/// The body as JSON: YAML and protobuf are converted.
+/// The body as JSON: YAML and protobuf are converted. `kind` is what the endpoint expects, for error messages.
 ///
 /// # Errors
 /// 400 for what cannot be read, 415 for another encoding.
-pub fn json(call: &Call) -> Result<Bytes, Status> {
+pub fn json(call: &Call, kind: &str) -> Result<Bytes, Status> {
     match &*media_type(call) {
         "" | "application/json" => Ok(call.body.clone()),
-        YAML => {
-            let document = yaml::decode(&call.body).map_err(Status::bad_request)?;
-            Ok(Bytes::from(document.value.to_string()))
-        }
-        protobuf::MEDIA_TYPE => Ok(Bytes::from(from_protobuf(call)?.to_string())),
+        YAML => Ok(Bytes::from(from_yaml(call, kind)?.value.to_string())),
+        protobuf::MEDIA_TYPE => Ok(Bytes::from(from_protobuf(call, kind)?.to_string())),
         _ => Err(Status::unsupported_media_type(&["application/json", YAML, protobuf::MEDIA_TYPE])),
     }
 }
@@ -99,7 +118,7 @@ pub fn json(call: &Call) -> Result<Bytes, Status> {
 #[must_use]
 pub fn as_sent(call: &Call) -> Option<Value> {
     if call.info.verb != "patch" {
-        return value(call).ok();
+        return value(call, "object").ok();
     }
     match &*media_type(call) {
         apply::MEDIA_TYPE => yaml::decode(&call.body).ok().map(|document| document.value),
@@ -111,8 +130,9 @@ pub fn as_sent(call: &Call) -> Option<Value> {
 ///
 /// # Errors
 /// As [`json`].
-pub fn value(call: &Call) -> Result<Value, Status> {
-    serde_json::from_slice(&json(call)?).map_err(|error| Status::bad_request(error.to_string()))
+pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
+    let body = json(call, kind)?;
+    serde_json::from_slice(&body).map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
 }
 
 /// An object that is sent to be answered, not to be kept.
@@ -132,7 +152,7 @@ pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Resu
     let options = options::of_write(call, "CreateOptions", false)?;
     let expected = Expected::of_subresource(resource, part);
     let expected = expected.ok_or_else(|| Status::internal_error(format!("{} has no schema", part.kind)))?;
-    let Decoded { object, warnings } = decode::decode(&json(call)?, expected, options.validation)?;
+    let Decoded { object, warnings } = decode::decode(&json(call, expected.kind)?, expected, options.validation)?;
     call.warnings.extend(warnings);
     call.entry.iter().for_each(|entry| entry.about(&object));
     Ok(object)
@@ -152,21 +172,25 @@ pub fn decode(call: &Call, resource: &Resource, validation: FieldValidation) -> 
 fn read(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
     match (&*media_type(call), Expected::of(resource)) {
         (YAML, _) => read_yaml(call, resource, validation),
-        (protobuf::MEDIA_TYPE, Some(expected)) => match from_protobuf(call)? {
+        (protobuf::MEDIA_TYPE, Some(expected)) => match from_protobuf(call, expected.kind)? {
             Value::Object(object) => decode::decode_object(object, expected, validation),
             other => Err(Status::bad_request(decode::not_an_object(&other))),
         },
-        _ => resource.decode(&json(call)?, validation),
+        _ => resource.decode(&json(call, resource.key.kind)?, validation),
     }
 }
 
-fn from_protobuf(call: &Call) -> Result<Value, Status> {
-    protobuf::decode(&call.body).map_err(|error| Status::bad_request(error.to_string()))
+fn from_protobuf(call: &Call, kind: &str) -> Result<Value, Status> {
+    protobuf::decode(&call.body).map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
+}
+
+fn from_yaml(call: &Call, kind: &str) -> Result<yaml::Document, Status> {
+    yaml::decode(&call.body).map_err(|error| decode::unrecognized(kind, &call.body, &error))
 }
 
 fn read_yaml(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
     // JSON keeps only one of two fields of a name: what the YAML had twice is told here.
-    let document = yaml::decode(&call.body).map_err(Status::bad_request)?;
+    let document = from_yaml(call, resource.key.kind)?;
     let body = document.value.to_string();
     match validation {
         FieldValidation::Strict if !document.repeated.is_empty() => {
@@ -201,7 +225,7 @@ mod tests {
             (4, BODY_BYTES_MAX / 3, Some(413)),
         ] {
             let piece = Bytes::from(vec![b'x'; length]);
-            let frames = (0..pieces).map(|_| Ok::<_, std::convert::Infallible>(Frame::data(piece.clone())));
+            let frames = (0..pieces).map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(piece.clone())));
             let read = receive(StreamBody::new(futures::stream::iter(frames))).await;
             assert_eq!(read.as_ref().err().map(|status| status.code), code, "{pieces} of {length}");
             assert!(read.is_err() || read.is_ok_and(|read| read.len() == pieces * length), "{pieces} of {length}");

@@ -192,7 +192,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
 fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result<(Change, options::WriteOptions), Status> {
     if call.info.verb == "update" {
         let options = options::of_write(call, "UpdateOptions", false)?;
-        let sent = decode::decode(&body::json(call)?, expected, options.validation)?;
+        let sent = decode::decode(&body::json(call, "Scale")?, expected, options.validation)?;
         call.warnings.extend(sent.warnings);
         return Ok((Change::Update(sent.object), options));
     }

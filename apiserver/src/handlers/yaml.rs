@@ -1,23 +1,25 @@
-//! YAML bodies, bounded: a few aliases must not become gigabytes.
+//! YAML bodies, converted to JSON as kube-apiserver converts them (sigs.k8s.io/yaml over go-yaml v2). Alias expansion is bounded.
 
+mod node;
 mod plain;
+mod rewrite;
+mod source;
 mod write;
 
-use std::{cell::Cell, collections::HashSet, fmt};
+use serde::de::{DeserializeSeed, Error};
+use serde_json::Value;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
-
+use self::{
+    node::{ALREADY_SET, Node, Pass},
+    source::Source,
+};
 pub use write::encode;
 
-/// What aliases may add to a document, beyond several times its own size.
-const EXPANSION_FREE: usize = 1 << 20;
-const EXPANSION_FACTOR: usize = 4;
-/// Keys given twice that are told: each costs another look at the document.
+/// Duplicate keys that are reported: each costs another pass over the document.
 const REPEATED_MAX: usize = 10;
-/// What may be read again for them, beyond one look, in bytes.
+/// What may be read again for them, beyond one pass, in bytes.
 const READ_AGAIN_MAX: usize = 1 << 20;
-/// Lists and maps in one another that are looked at.
+/// Nesting of flow collections from which a document is rejected without being parsed.
 const DEPTH_MAX: usize = 1000;
 
 /// A decoded document.
@@ -35,49 +37,69 @@ pub fn unmarshal_error(repeated: &[String]) -> String {
     format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
 }
 
-/// Decodes one document; JSON is YAML.
+/// Decodes the first document of a body and ignores the others; JSON is YAML. An empty document is null.
 ///
 /// # Errors
-/// The parser's words, or that the document expands to too much.
-pub fn decode(text: &[u8]) -> Result<Document, String> {
-    let budget = Cell::new(EXPANSION_FREE + EXPANSION_FACTOR * text.len());
-    let twice = Cell::new(0);
-    let node = |stop_at: Option<usize>| {
-        budget.set(EXPANSION_FREE + EXPANSION_FACTOR * text.len());
-        twice.set(0);
-        Node { text, budget: &budget, twice: &twice, stop_at }
-    };
-    let looks = REPEATED_MAX.min(1 + READ_AGAIN_MAX / text.len().max(1));
-    let is_json = text.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
-    if is_json {
-        let mut parser = serde_json::Deserializer::from_slice(text);
-        if let Ok(value) = node(None).deserialize(&mut parser).and_then(|value| parser.end().map(|()| value)) {
-            let repeated = describe(twice.get().min(looks), |which| {
-                let error = node(Some(which)).deserialize(&mut serde_json::Deserializer::from_slice(text)).err()?;
-                Some((error.line(), error.to_string()))
-            });
-            return Ok(Document { value, repeated });
-        }
+/// The parser's message, or that the document expands to too much.
+pub fn decode(body: &[u8]) -> Result<Document, String> {
+    let text = source::to_utf8(body)?;
+    let source = Source::first_document(&text);
+    if let Some(document) = decode_json(&source.text) {
+        return Ok(document);
     }
-    if is_deep(text) {
+    if is_deep(&source.text) {
         return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
     }
-    let value = node(None).deserialize(serde_norway::Deserializer::from_slice(text)).map_err(|error| error.to_string())?;
-    let repeated = describe(twice.get().min(looks), |which| {
-        let error = node(Some(which)).deserialize(serde_norway::Deserializer::from_slice(text)).err()?;
-        Some((error.location().map_or(0, |at| at.line()), error.to_string()))
-    });
+    let mut source = source.with_visible_tags();
+    rewrite::unescape_apostrophes(&mut source.text)?;
+    rewrite::rename_redefined_anchors(&mut source.text)?;
+    let parse = |pass: &Pass<'_>| parse_first(&source.text, Node(pass));
+    let line = |error: &serde_norway::Error| error.location().map_or(0, |at| at.line().saturating_sub(source.added_lines));
+    let message = |error: serde_norway::Error| match error.to_string().split_once(" at line ") {
+        Some((problem, _)) => format!("yaml: line {}: {problem}", line(&error)),
+        None => format!("yaml: {error}"),
+    };
+    let mut pass = Pass::new(&source.text);
+    let mut value = parse(&pass).map_err(message)?;
+    if pass.is_provisional() {
+        pass = pass.again(None);
+        value = parse(&pass).map_err(message)?;
+    }
+    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (line(&error), error.to_string())));
     Ok(Document { value, repeated })
 }
 
-/// Says where keys are given twice; `stop` reads the document again as far as the one of that number and returns line and error.
-fn describe(count: usize, stop: impl Fn(usize) -> Option<(usize, String)>) -> Vec<String> {
-    let told = (1..=count).filter_map(stop);
-    told.filter_map(|(line, error)| {
+/// The faster path for a document that is a JSON object.
+fn decode_json(text: &[u8]) -> Option<Document> {
+    if !text.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    let parse = |pass: &Pass<'_>| {
+        let mut parser = serde_json::Deserializer::from_slice(text);
+        Node(pass).deserialize(&mut parser).and_then(|value| parser.end().map(|()| value))
+    };
+    let pass = Pass::new(text);
+    let value = parse(&pass).ok()?;
+    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (error.line(), error.to_string())));
+    Some(Document { value, repeated })
+}
+
+/// Parses as far as the end of the first document.
+fn parse_first<'de, S: DeserializeSeed<'de>>(text: &'de [u8], seed: S) -> Result<S::Value, serde_norway::Error> {
+    serde_norway::Deserializer::from_slice(text)
+        .next()
+        .map_or_else(|| Err(Error::custom("no document")), |first| seed.deserialize(first))
+}
+
+/// Describes the duplicate keys that a pass has counted. The parsers reveal a position only in an error, so `fail` runs a pass that
+/// stops at one duplicate, and returns the line and the message.
+fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>) -> Vec<String> {
+    let count = pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
+    let describe = |(line, error): (usize, String)| {
         let key = error.get(error.find("key \"")?..error.find(ALREADY_SET)?)?;
         Some(format!("line {line}: {key}{ALREADY_SET}"))
-    })
-    .collect()
+    };
+    (1..=count).filter_map(|number| fail(&pass.again(Some(number)))).filter_map(describe).collect()
 }
 
 /// Whether lists and maps stand in one another more often than anybody needs. The parser would notice last, having looked at all that
@@ -96,180 +118,6 @@ fn is_deep(text: &[u8]) -> bool {
         }
         depth > DEPTH_MAX
     })
-}
-
-const ALREADY_SET: &str = " already set in map";
-
-#[derive(Clone, Copy)]
-struct Node<'b> {
-    /// The document.
-    text: &'b [u8],
-    budget: &'b Cell<usize>,
-    /// Keys that were given twice so far.
-    twice: &'b Cell<usize>,
-    /// Which of them is an error, which says where it stands.
-    stop_at: Option<usize>,
-}
-
-impl Node<'_> {
-    fn spend<E: Error>(&self, cost: usize) -> Result<(), E> {
-        let left = self.budget.get().checked_sub(cost + 1).ok_or_else(|| E::custom("document contains excessive aliasing"))?;
-        self.budget.set(left);
-        Ok(())
-    }
-
-    /// Notes a key of a map, and stops where it is the one that is looked for among those that are given twice.
-    fn note<E: Error>(&self, key: &str, seen: &mut HashSet<String>) -> Result<(), E> {
-        if seen.insert(key.to_owned()) {
-            return Ok(());
-        }
-        self.twice.set(self.twice.get() + 1);
-        if self.stop_at == Some(self.twice.get()) {
-            return Err(E::custom(format!("key {key:?}{ALREADY_SET}")));
-        }
-        Ok(())
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for Node<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Node<'_> {
-    type Value = Value;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("any value")
-    }
-
-    fn visit_unit<E: Error>(self) -> Result<Value, E> {
-        self.spend(0).map(|()| Value::Null)
-    }
-
-    fn visit_bool<E: Error>(self, value: bool) -> Result<Value, E> {
-        self.spend(0).map(|()| value.into())
-    }
-
-    fn visit_i64<E: Error>(self, value: i64) -> Result<Value, E> {
-        self.spend(0).map(|()| value.into())
-    }
-
-    fn visit_u64<E: Error>(self, value: u64) -> Result<Value, E> {
-        self.spend(0).map(|()| value.into())
-    }
-
-    fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
-        self.spend(0).map(|()| plain::number(value))
-    }
-
-    fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<Value, E> {
-        match plain::read(value).filter(|_| plain::is_plain(self.text, value)) {
-            Some(read) => self.spend(value.len()).map(|()| read),
-            None => self.visit_str(value),
-        }
-    }
-
-    fn visit_str<E: Error>(self, value: &str) -> Result<Value, E> {
-        self.spend(value.len()).map(|()| value.into())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Value, A::Error> {
-        self.spend(0)?;
-        let mut items = Vec::new();
-        while let Some(item) = sequence.next_element_seed(self)? {
-            items.push(item);
-        }
-        Ok(items.into())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-        self.spend(0)?;
-        let mut members = Map::new();
-        let mut seen = HashSet::new();
-        while let Some(name) = map.next_key_seed(Key { node: self, seen: &mut seen })? {
-            let value = map.next_value_seed(self)?;
-            let Some(name) = name else {
-                for (name, value) in merged(value).ok_or_else(|| A::Error::custom(NO_MAP))? {
-                    self.note(&name, &mut seen)?;
-                    members.insert(name, value);
-                }
-                continue;
-            };
-            members.insert(name, value);
-        }
-        Ok(members.into())
-    }
-}
-
-const NO_MAP: &str = "yaml: map merge requires map or sequence of maps as the value";
-
-/// Members of a map, or of several of which the first that has one counts.
-fn merged(value: Value) -> Option<Map<String, Value>> {
-    match value {
-        Value::Object(members) => Some(members),
-        Value::Array(maps) => maps.into_iter().rev().try_fold(Map::new(), |mut all, map| {
-            let Value::Object(members) = map else { return None };
-            all.extend(members);
-            Some(all)
-        }),
-        _ => None,
-    }
-}
-
-struct Key<'s, 'b> {
-    node: Node<'b>,
-    seen: &'s mut HashSet<String>,
-}
-
-/// None is the key whose value is merged into the map.
-impl<'de> DeserializeSeed<'de> for Key<'_, '_> {
-    type Value = Option<String>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Key<'_, '_> {
-    type Value = Option<String>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a key")
-    }
-
-    fn visit_i64<E: Error>(self, value: i64) -> Result<Self::Value, E> {
-        self.visit_str(&value.to_string())
-    }
-
-    fn visit_u64<E: Error>(self, value: u64) -> Result<Self::Value, E> {
-        self.visit_str(&value.to_string())
-    }
-
-    fn visit_f64<E: Error>(self, value: f64) -> Result<Self::Value, E> {
-        self.visit_str(&plain::number(value).to_string())
-    }
-
-    fn visit_bool<E: Error>(self, value: bool) -> Result<Self::Value, E> {
-        self.visit_str(&value.to_string())
-    }
-
-    fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<Self::Value, E> {
-        let read = plain::read(value);
-        if (read.is_none() && value != "<<") || !plain::is_plain(self.node.text, value) {
-            return self.visit_str(value);
-        }
-        read.map_or(Ok(None), |read| self.visit_str(&read.to_string()))
-    }
-
-    fn visit_str<E: Error>(self, value: &str) -> Result<Self::Value, E> {
-        self.node.spend(value.len())?;
-        self.node.note(value, self.seen)?;
-        Ok(Some(value.to_owned()))
-    }
 }
 
 #[cfg(test)]
@@ -301,6 +149,61 @@ mod tests {
         let wanted = json!({"mode": 420, "true": true, "texts": texts, "few": 2, "<<": "a"});
         assert_eq!(decode(text.as_bytes()).unwrap().value, wanted);
         assert_eq!(decode(br#"{"on": "yes", "<<": "0644"}"#).unwrap().value, json!({"on": "yes", "<<": "0644"}));
+    }
+
+    #[test]
+    fn only_the_first_document_is_read_however_it_is_saved() {
+        let utf16 = |order: fn(u16) -> [u8; 2]| "\u{feff}a: é\r\n---\r\n".encode_utf16().flat_map(order).collect::<Vec<_>>();
+        let texts = [
+            "a: é\n---",
+            "# comment\n--- # comment\na: é\n--- \na: other\n",
+            "a: é\r---\r[: }",
+            "%YAML 1.1\n---\na: !!str é\n...\nb: [",
+            "\u{feff}---\na: é\n",
+            "\u{feff}{\"a\": \"é\"}\n---\n",
+            "{\"a\": \"é\"}\n{\"a\": \"other\"}",
+        ];
+        let encoded = [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), b"a: \xc3\xa9\n---\n\xe9".to_vec()];
+        for body in texts.map(Vec::from).into_iter().chain(encoded) {
+            assert_eq!(decode(&body).map(|document| document.value), Ok(json!({"a": "é"})), "{}", body.escape_ascii());
+        }
+        assert_eq!(decode(b"a: |\n  ---\n---b: 1").unwrap().value, json!({"a": "---\n", "---b": 1}));
+        for empty in ["", " \n", "# comment!!\n", "---\n", "---\n---\na: 1"] {
+            assert_eq!(decode(empty.as_bytes()).unwrap().value, Value::Null, "{empty}");
+        }
+        assert_eq!(decode(b"\xff\xfea").unwrap_err(), "yaml: incomplete UTF-16 character");
+    }
+
+    /// The expected values are those that kube-apiserver v1.34 stores.
+    #[test]
+    fn tags_keys_and_anchors_are_read_as_by_kube_apiserver() {
+        for (text, expected) in [
+            (
+                "[!!bool yes, !!int 0644, !!int '1', !!float 1_0.5, !!null '', !!str &a yes]",
+                json!([true, 420, 1, 10.5, null, "yes"]),
+            ),
+            ("- !!binary aGk=\n- !!binary |\n  aGVs\n  bG8=\n- !!timestamp 2001-01-02", json!(["hi", "hello", "2001-01-02"])),
+            (
+                "[!a 1.10, ! yes, !a [0x10, !b ~], !!set {a}, !<tag:yaml.org,2002:str> no]",
+                json!(["1.10", "yes", [16, "~"], {"a": null}, "no"]),
+            ),
+            (
+                "{!a 010: a, !!merge <<: {b: c}, 1e10: d, 3.14159265358979: e}",
+                json!({"010": "a", "b": "c", "1e+10": "d", "3.1415927": "e"}),
+            ),
+            ("a: b !c\nyes: # d !e\n  no", json!({"a": "b !c", "true": false})),
+            ("[99999999999999999999, 1e18]", json!([1e20, 1_000_000_000_000_000_000_i64])),
+            (r#"["it\'s", "\\'", it\'s, "\x31"]"#, json!(["it's", "\\'", "it\\'s", "1"])),
+            ("[é, &a 1, *a, &a 2, 'x &a *a', &b 3, *a, *b] # &a", json!(["é", 1, 1, 2, "x &a *a", 3, 2, 3])),
+        ] {
+            assert_eq!(decode(text.as_bytes()).map(|document| document.value), Ok(expected), "{text}");
+        }
+        for invalid in ["!!int x", "!!binary '%'", ".inf", "{~: a}", "{[a]: b}", "&a [*a]", "*a", r#""\q""#] {
+            assert!(decode(invalid.as_bytes()).is_err(), "{invalid}");
+        }
+        assert_eq!(decode(b"a: !!str 1\na: 2").unwrap().repeated, ["line 2: key \"a\" already set in map"]);
+        assert_eq!(decode(b"a: !!str 1\nb: c: d").unwrap_err(), "yaml: line 2: mapping values are not allowed in this context");
+        assert!(decode("- &a 1\n- *a\n".repeat(100_000).as_bytes()).unwrap_err().contains("redefined anchors"));
     }
 
     #[test]

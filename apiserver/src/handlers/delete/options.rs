@@ -45,7 +45,11 @@ impl Options {
     /// # Errors
     /// 400 for what cannot be read, 422 for words that do not go together.
     pub(super) fn of(call: &Call) -> Result<Self, Status> {
-        let sent = if call.body.is_empty() { of_query(call)? } else { decode::decode_delete_options(&body::json(call)?)? };
+        let sent = if call.body.is_empty() {
+            of_query(call)?
+        } else {
+            decode::decode_delete_options(&body::json(call, "DeleteOptions")?)?
+        };
         let options = Self::of_object(&sent).map(|options| Self { shown: shown(sent), ..options });
         // A dry run that is asked for in the query of a deletion with a body is one all the same: nothing is lost by it.
         let queried = options::dry_run(call).map_err(|error| refuse(&[error]))?;

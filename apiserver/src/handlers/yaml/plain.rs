@@ -1,33 +1,66 @@
 //! Words without quotes as YAML 1.1 has them, which Kubernetes reads: to the parser here, which reads YAML 1.2, `yes` and `0644` are
 //! texts. Pure.
 
+use base64::{
+    Engine, alphabet,
+    engine::{GeneralPurpose, GeneralPurposeConfig},
+};
 use serde_json::{Number, Value};
 
-/// Largest whole number that every double below it can tell from its neighbours.
-const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+/// Base64 as Go decodes it.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
-/// Whether a text that was found in a document stands there without quotes, and without a type before it.
+/// Whether a scalar, which is a slice of the document, has neither quotes nor a verbatim tag (`!<...>`).
 #[must_use]
-pub fn is_plain(document: &[u8], found: &str) -> bool {
-    let at = found.as_ptr().addr().checked_sub(document.as_ptr().addr());
-    let Some(before) = at.and_then(|at| document.get(..at)) else { return false };
-    let is_typed = || {
-        let mut words = before.trim_ascii_end().rsplit(u8::is_ascii_whitespace);
-        let mut letters = words.next().into_iter().flatten();
-        letters.find(|letter| !b"[{,".contains(letter)) == Some(&b'!')
+pub fn is_plain(document: &[u8], scalar: &str) -> bool {
+    let at = scalar.as_ptr().addr().checked_sub(document.as_ptr().addr());
+    let Some((before, rest)) = at.and_then(|at| document.split_at_checked(at)) else { return false };
+    !matches!(rest.get(scalar.len()), Some(b'"' | b'\'')) && !before.trim_ascii_end().ends_with(b":str>")
+}
+
+/// Resolves a scalar that has a tag. Unknown tags make it a string.
+///
+/// # Errors
+/// The scalar is not of the tag's type.
+pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
+    let is_of_type = match tag {
+        "!null" => Value::is_null,
+        "!bool" => Value::is_boolean,
+        "!int" => |value: &Value| value.is_i64() || value.is_u64(),
+        "!float" => Value::is_number,
+        "!binary" => {
+            let bytes =
+                BASE64.decode(scalar.replace(['\r', '\n'], "")).map_err(|_| "!!binary value contains invalid base64 data")?;
+            return Ok(String::from_utf8_lossy(&bytes).into());
+        }
+        _ => return Ok(scalar.into()),
     };
-    !matches!(before.last(), Some(b'"' | b'\'')) && !is_typed()
+    read(&scalar).filter(is_of_type).ok_or_else(|| format!("cannot decode `{scalar}` as a !{tag}"))
+}
+
+/// A floating-point key as a string: Go's `%g` at single precision.
+#[must_use]
+pub fn float_key(value: f64) -> String {
+    let value = value as f32;
+    let scientific = format!("{value:e}");
+    match scientific.split_once('e').and_then(|(mantissa, exponent)| Some((mantissa, exponent.parse::<i32>().ok()?))) {
+        Some((_, -4..6)) => value.to_string(),
+        Some((mantissa, exponent)) => format!("{mantissa}e{exponent:+03}"),
+        None => scientific.to_lowercase().replace("inf", ".inf").replace("nan", ".nan"),
+    }
 }
 
 /// What a word stands for that is no text in YAML 1.1.
 #[must_use]
 pub fn read(word: &str) -> Option<Value> {
     match word {
-        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => return Some(true.into()),
-        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => return Some(false.into()),
+        "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
+        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => return Some(true.into()),
+        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => return Some(false.into()),
         _ => {}
     }
-    if !word.starts_with(|letter: char| letter.is_ascii_digit() || matches!(letter, '+' | '-')) {
+    if !word.starts_with(|letter: char| letter.is_ascii_digit() || matches!(letter, '+' | '-')) && !is_fraction(word) {
         return None;
     }
     let digits = word.replace('_', "");
@@ -37,6 +70,10 @@ pub fn read(word: &str) -> Option<Value> {
     let is_number = digits.bytes().all(|letter| letter.is_ascii_digit() || b".eE+-".contains(&letter));
     let number: f64 = digits.parse().ok().filter(|number: &f64| is_number && number.is_finite())?;
     Some(self::number(number))
+}
+
+fn is_fraction(word: &str) -> bool {
+    matches!(word.as_bytes(), [b'.', b'0'..=b'9', ..])
 }
 
 /// An integer, whose first letters may say in which base it is written.
@@ -58,7 +95,7 @@ fn integer(digits: &str) -> Option<i128> {
 /// A number with a point: a whole one is an integer to whoever reads it as JSON.
 #[must_use]
 pub fn number(value: f64) -> Value {
-    let whole = (value.fract() == 0.0 && value.abs() < EXACT_MAX).then(|| format!("{value:.0}").parse::<i64>().ok());
+    let whole = (value.fract() == 0.0).then(|| value.to_string().parse::<i64>().ok());
     whole.flatten().map_or_else(|| Number::from_f64(value).map_or(Value::Null, Value::Number), Value::from)
 }
 
