@@ -59,7 +59,7 @@ pub(super) fn field(type_: &Type, field: &Field) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema;
+    use crate::schema::{self, Shape};
 
     #[test]
     fn every_text_describes_something_that_exists() {
@@ -73,6 +73,24 @@ mod tests {
         };
         let others: Vec<_> = TEXTS.keys().filter(|name| !exists(name)).collect();
         assert!(others.is_empty(), "{others:?}");
+    }
+
+    /// `kubectl explain` prints the description of a field directly above that of its type.
+    #[test]
+    fn no_field_repeats_a_sentence_of_its_type() {
+        let sentences = |text: Option<&'static str>| text.into_iter().flat_map(|text| text.trim_end_matches('.').split(". "));
+        for owner in schema::all() {
+            for member in &owner.fields {
+                let mut shape = &member.shape;
+                while let Shape::List(item) | Shape::Map(item) = shape {
+                    shape = item;
+                }
+                let Shape::Object(name) = shape else { continue };
+                let of_type: Vec<_> = sentences(schema::find(name).and_then(type_)).collect();
+                let repeated = sentences(field(owner, member)).find(|sentence| of_type.contains(sentence));
+                assert_eq!(repeated, None, "{}.{}", owner.name, member.name);
+            }
+        }
     }
 
     #[test]
