@@ -46,7 +46,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let deployments = adopting.deployments.in_namespace(&set.namespace);
         deployments.iter().filter(|one| one.selects(&set.labels)).map(|one| one.metadata.key()).collect()
     });
-    // Who recreates waits for pods to go; who rolls back looks at how they are.
+    // The Recreate strategy waits for pods to terminate, and automatic rollback counts restarts.
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.pods.on_change(move |change| {
         let Some(pod) = change.new.as_ref().or(change.old.as_ref()) else { return };
@@ -90,14 +90,16 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if deployment.metadata.is_deleted() {
         return rollout.report().await;
     }
+    // First: the rollout may scale down a healthy revision, and a client that sees the status may replace it at once.
+    rollout.record_health().await?;
     match rollout.roll().await {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
         rolled => rolled?,
     }
     let again = rollout.report().await?;
-    rollout.undo().await?;
+    let poll = rollout.undo().await?;
     rollout.forget_old().await?;
-    Ok(again)
+    Ok(run::sooner(again, poll))
 }
 
 #[cfg(test)]

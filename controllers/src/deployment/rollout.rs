@@ -39,6 +39,16 @@ fn desired(set: &Workload) -> Option<i64> {
     set.metadata.annotations.get(DESIRED).and_then(|text| text.parse().ok())
 }
 
+/// Patches a ReplicaSet unless it has changed, and waits until the informer cache has the result.
+pub async fn patch_set(context: &Context, set: &Workload, mut patch: Value) -> Result<Arc<Workload>, Error> {
+    let meta = &set.metadata;
+    patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
+    let patched = context.client().patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
+    let moved = |now: &Workload| now.metadata.resource_version != meta.resource_version;
+    seen(|| context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))).await;
+    Ok(Arc::new(patched))
+}
+
 impl Rollout<'_> {
     fn bounds(&self) -> Bounds {
         Bounds::of(&self.deployment.spec)
@@ -149,7 +159,7 @@ impl Rollout<'_> {
         let seconds = self.deployment.spec.min_ready_seconds;
         if !annotations.is_empty() || new.spec.min_ready_seconds != seconds {
             let patch = json!({ "metadata": { "annotations": annotations }, "spec": { "minReadySeconds": seconds } });
-            self.new = Some(self.patch_set(new, patch).await?);
+            self.new = Some(patch_set(self.context, new, patch).await?);
         }
         self.note_revision(next.max(number)).await
     }
@@ -205,21 +215,11 @@ impl Rollout<'_> {
         self.context.client().patch::<Value>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await.map(drop)
     }
 
-    /// Changes a ReplicaSet, and waits until the next look sees it.
-    async fn patch_set(&self, set: &Workload, mut patch: Value) -> Result<Arc<Workload>, Error> {
-        let meta = &set.metadata;
-        patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
-        let patched = self.context.client().patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
-        let moved = |now: &Workload| now.metadata.resource_version != meta.resource_version;
-        seen(|| self.context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))).await;
-        Ok(Arc::new(patched))
-    }
-
     async fn scale(&mut self, set: &Arc<Workload>, replicas: i64, bounds: Bounds) -> Result<(), Error> {
         let before = set.spec.replicas;
         let annotations = json!({ DESIRED: bounds.replicas.to_string(), MAXIMUM: (bounds.replicas + bounds.surge).to_string() });
         let patch = json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": replicas } });
-        self.patch_set(set, patch).await?;
+        patch_set(self.context, set, patch).await?;
         if replicas != before {
             let direction = if replicas > before { "up" } else { "down" };
             self.tell(format!("Scaled {direction} replica set {} from {before} to {replicas}", set.metadata.name));
@@ -239,9 +239,29 @@ impl Rollout<'_> {
         Ok(again)
     }
 
-    /// Goes back where the Deployment asked for it and its rollout failed.
-    pub async fn undo(&self) -> Result<(), Error> {
-        rollback::act(self.context, self.deployment, self.new.as_ref(), &self.old, self.bounds()).await
+    /// Records on each ReplicaSet whether it is a rollback target, if the Deployment has automatic rollback.
+    pub async fn record_health(&mut self) -> Result<(), Error> {
+        let (settings, errors) = rollback::Settings::parse(&self.deployment.metadata);
+        if self.deployment.count("observedGeneration") != self.deployment.metadata.generation {
+            errors.into_iter().for_each(|error| self.owner().tell(self.context, EventType::Warning, "InvalidAnnotation", error));
+        }
+        let Some(settings) = settings else { return Ok(()) };
+        for set in self.old.iter_mut().chain(&mut self.new) {
+            let pods = context::owned(&self.context.pods, &set.metadata);
+            if let Some((mark, value)) =
+                rollback::next_mark(set, self.deployment.spec.replicas, &pods, settings, Timestamp::now())
+            {
+                *set =
+                    patch_set(self.context, set, json!({ "metadata": { "annotations": { mark: value.to_string() } } })).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rolls back a failed revision, if the Deployment has automatic rollback. Returns when to check again.
+    pub async fn undo(&self) -> Result<Option<Duration>, Error> {
+        let Some(new) = &self.new else { return Ok(None) };
+        rollback::reconcile(self.context, self.deployment, new, &self.old).await
     }
 
     /// Deletes the oldest ReplicaSets that nobody can want to go back to.
@@ -253,6 +273,8 @@ impl Rollout<'_> {
         }
         let empty = |set: &&Arc<Workload>| set.spec.replicas == 0 && set.count("replicas") == 0 && !set.metadata.is_deleted();
         let mut old: Vec<_> = self.old.iter().filter(empty).collect();
+        let retained = rollback::retained(self.deployment, self.new.as_deref(), &self.old);
+        old.retain(|set| !retained.iter().any(|kept| kept.metadata.uid == set.metadata.uid));
         old.sort_by_key(|set| revision(set));
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         for set in old.into_iter().take(surplus) {

@@ -76,8 +76,7 @@ pub fn build(
     }
     let own = ["Available", "Progressing", "ReplicaFailure"];
     let others = before.iter().filter(|condition| !own.contains(&condition.r#type.as_str()));
-    // A rollout that went well after one that did not is the news.
-    let over = complete && new.is_some_and(|new| !rollback::is_good(new));
+    let over = new.is_some_and(|new| rollback::is_superseded(new, sets, complete));
     found.extend(others.filter(|condition| !(over && condition.r#type == rollback::CONDITION)).cloned());
     let status = json!({
         "observedGeneration": deployment.metadata.generation,

@@ -188,16 +188,36 @@ pub struct ContainerStatus {
     pub restart_count: i64,
     /// Its state.
     pub state: ContainerState,
+    /// How its previous run ended.
+    pub last_state: LastState,
 }
 
 /// A container's state.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct ContainerState {
+    /// It is running.
+    pub running: Option<Running>,
     /// It has ended.
     pub terminated: Option<Terminated>,
     /// It waits.
     pub waiting: Option<Waiting>,
+}
+
+/// A container's previous state.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct LastState {
+    /// Boxed, because most containers never restart.
+    pub terminated: Option<Box<Terminated>>,
+}
+
+/// A running container.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Running {
+    /// Start of the current run.
+    pub started_at: Option<Timestamp>,
 }
 
 /// How a container has ended.
@@ -206,6 +226,8 @@ pub struct ContainerState {
 pub struct Terminated {
     /// Exit code.
     pub exit_code: i64,
+    /// `Completed`, `Error`, `OOMKilled`, `ContainerStatusUnknown` and the like.
+    pub reason: String,
     /// When.
     pub finished_at: Option<Timestamp>,
 }

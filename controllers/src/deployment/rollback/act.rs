@@ -1,0 +1,112 @@
+//! The requests of automatic rollback: reading a pod's events, replacing the template, and reporting it.
+
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use jiff::Timestamp;
+use kontiki_api::resources::{DEPLOYMENTS, EVENTS};
+use kontiki_client::{Error, ListParams, Patch, events::EventType};
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+use serde_json::{Value, json};
+
+use super::{
+    CONDITION, Settings,
+    health::{self, Attempts, Failure},
+    marks,
+};
+use crate::{
+    context::{self, Context},
+    deployment::{HASH, revision, rollout::patch_set},
+    model::{Condition, Pod, Workload},
+    pod_control::Owner,
+    run::gone,
+};
+
+/// Interval between checks of a revision that is not good yet.
+const POLL: Duration = Duration::from_secs(2);
+/// Pods, the oldest first, whose events are listed in one check.
+const INSPECTED_PODS_MAX: usize = 3;
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct Labels {
+    reason: String,
+}
+
+static ROLLBACKS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
+
+/// Makes the counter part of a process's `/metrics`.
+pub fn register(registry: &mut Registry) {
+    registry.register("kontiki_deployment_rollbacks", "Deployments that were rolled back by themselves", ROLLBACKS.clone());
+}
+
+/// Rolls the Deployment back if `new` has failed. Returns when to check again.
+pub async fn reconcile(
+    context: &Context,
+    deployment: &Workload,
+    new: &Workload,
+    old: &[Arc<Workload>],
+) -> Result<Option<Duration>, Error> {
+    let Some(settings) = Settings::parse(&deployment.metadata).0 else { return Ok(None) };
+    if let Some(target) = super::target(old).filter(|_| super::is_on_probation(deployment, new)) {
+        let mut pods = context::owned(&context.pods, &new.metadata);
+        pods.retain(|pod| pod.is_active());
+        pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
+        let attempts = attempts(context, &pods).await;
+        if let Some(failure) = super::failure(deployment, new, &pods, &attempts, settings, Timestamp::now()) {
+            gone(roll_back(context, deployment, new, target, failure).await)?;
+        }
+    }
+    Ok((!marks::is_good(new) && deployment.spec.replicas > 0).then_some(POLL))
+}
+
+async fn attempts(context: &Context, pods: &[Arc<Pod>]) -> Attempts {
+    let mut attempts = Attempts::new();
+    for meta in pods.iter().filter(|pod| health::is_retrying(pod)).take(INSPECTED_PODS_MAX).map(|pod| &pod.metadata) {
+        let field_selector = format!("involvedObject.uid={},reason=Failed", meta.uid);
+        let params = ListParams { field_selector, resource_version: "0".to_owned(), ..ListParams::default() };
+        match context.client().list(EVENTS, &meta.namespace, &params).await {
+            Ok(events) => drop(attempts.insert(meta.name.clone(), health::count_attempts(&events.items))),
+            // The other causes of failure, the progress deadline among them, still apply.
+            Err(error) => tracing::warn!(pod = %meta.key(), %error, "cannot list the pod's events"),
+        }
+    }
+    attempts
+}
+
+async fn roll_back(
+    context: &Context,
+    deployment: &Workload,
+    new: &Workload,
+    target: &Workload,
+    failure: Failure,
+) -> Result<(), Error> {
+    // First, so that no crash of this process leaves a rollback without the mark that prevents a second one.
+    if marks::failed_as(new).is_none() {
+        patch_set(context, new, json!({ "metadata": { "annotations": { marks::FAILED: revision(new).to_string() } } })).await?;
+    }
+    let mut template = target.spec.template.clone();
+    if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
+        labels.remove(HASH);
+    }
+    // A concurrent edit fails the test and wins.
+    let (client, meta) = (context.client(), &deployment.metadata);
+    let patch = json!([
+        { "op": "test", "path": "/metadata/resourceVersion", "value": meta.resource_version },
+        { "op": "replace", "path": "/spec/template", "value": template },
+    ]);
+    let changed: Workload = client.patch(DEPLOYMENTS, &meta.namespace, &meta.name, None, Patch::Json(patch)).await?;
+    let message = format!("Rolled back from revision {} to revision {}: {}", revision(new), revision(target), failure.message);
+    ROLLBACKS.get_or_create(&Labels { reason: failure.reason.clone() }).inc();
+    Owner { key: DEPLOYMENTS, meta }.tell(context, EventType::Warning, CONDITION, message.clone());
+    let mut conditions = changed.conditions();
+    Condition::set(&mut conditions, CONDITION, "True", &failure.reason, message, Timestamp::now());
+    let version = &changed.metadata.resource_version;
+    let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } }));
+    client.patch::<Value>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await.map(drop)
+}

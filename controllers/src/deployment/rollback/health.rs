@@ -1,0 +1,125 @@
+//! What a pod shows about its revision: how long it has been healthy, or why it has failed. Pure.
+
+use std::collections::HashMap;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::Settings;
+use crate::model::{ContainerStatus, Pod};
+
+/// Exits of one container, or failed attempts to create it, at which its revision has failed.
+const FAILURES_MAX: i64 = 3;
+/// Seconds for which a pod may always lose its readiness, however short the stabilization time is.
+const UNREADY_MIN: i64 = 10;
+/// Waiting reasons of a container that the kubelet has failed to create and will try again.
+const RETRIED: [&str; 5] =
+    ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "CreateContainerConfigError", "CreateContainerError"];
+/// Termination reasons of a container that was lost with its node.
+const LOST: [&str; 2] = ["ContainerStatusUnknown", "Unknown"];
+
+/// Failed attempts to create a container, by pod name.
+pub type Attempts = HashMap<String, i64>;
+
+/// Why a revision has failed.
+#[derive(Debug)]
+pub struct Failure {
+    /// Reason of the condition, and label of the metric.
+    pub reason: String,
+    /// Names the pod and the container.
+    pub message: String,
+}
+
+fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    pod.status.init_container_statuses.iter().chain(&pod.status.container_statuses)
+}
+
+fn waiting_reason(container: &ContainerStatus) -> &str {
+    container.state.waiting.as_ref().map_or("", |waiting| &waiting.reason)
+}
+
+fn last_start(pod: &Pod) -> Option<Timestamp> {
+    containers(pod).filter_map(|container| container.state.running.as_ref()?.started_at).max()
+}
+
+/// Seconds for which the pod has been ready without a restart. A quick restart does not change the Ready condition.
+pub fn healthy_for(pod: &Pod, now: Timestamp) -> Option<i64> {
+    let since = pod.ready_since()?.max(last_start(pod).unwrap_or_default());
+    Some(now.as_second() - since.as_second())
+}
+
+/// Whether the node controller, and not the kubelet, has made the pod unready.
+pub fn is_on_lost_node(pod: &Pod) -> bool {
+    let is_overridden =
+        pod.condition("Ready").is_some_and(|ready| ready.status != "True" && ready.reason != "ReadinessGatesNotReady");
+    is_overridden && pod.condition("ContainersReady").is_some_and(|ready| ready.status == "True")
+}
+
+/// Whether the pod has a container that waits for its restart, which it does from the second exit on.
+pub fn is_crashing(pod: &Pod) -> bool {
+    containers(pod).any(|container| waiting_reason(container) == "CrashLoopBackOff")
+}
+
+/// Whether the pod has a container that the kubelet has failed to create.
+pub fn is_retrying(pod: &Pod) -> bool {
+    containers(pod).any(|container| RETRIED.contains(&waiting_reason(container)))
+}
+
+/// The most failed attempts for one container among a pod's `Failed` events. The pod's status has no such count, and keeps its waiting
+/// reason during a slow attempt that succeeds.
+pub fn count_attempts(events: &[Value]) -> i64 {
+    let mut by_container = HashMap::new();
+    for event in events {
+        let message = event["message"].as_str().unwrap_or_default();
+        if message.starts_with("Error: ") && message != "Error: ImagePullBackOff" {
+            *by_container.entry(event["involvedObject"]["fieldPath"].as_str()).or_default() +=
+                event["count"].as_i64().unwrap_or(1);
+        }
+    }
+    by_container.into_values().max().unwrap_or(0)
+}
+
+/// Why the pod shows that its revision has failed, if it does. `deadline` is the Deployment's `progressDeadlineSeconds`.
+pub fn failure(pod: &Pod, attempts: &Attempts, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<Failure> {
+    let name = &pod.metadata.name;
+    let attempts = attempts.get(name).copied().unwrap_or(0);
+    let of_container = |container: &ContainerStatus| {
+        let (reason, problem) = match waiting_reason(container) {
+            reason @ "InvalidImageName" => (reason, "has an invalid image name".to_owned()),
+            reason if RETRIED.contains(&reason) && attempts >= FAILURES_MAX => {
+                (reason, format!("could not be created in {attempts} attempts ({reason})"))
+            }
+            _ => ("CrashLoopBackOff", crash_loop(container, settings, now)?),
+        };
+        Some(Failure { reason: reason.to_owned(), message: format!("container {:?} of pod {name:?} {problem}", container.name) })
+    };
+    containers(pod).find_map(of_container).or_else(|| {
+        let seconds = unready_too_long(pod, settings, deadline, now)?;
+        Some(Failure {
+            reason: "PodNotReady".to_owned(),
+            message: format!("pod {name:?} has not been ready for {seconds} seconds"),
+        })
+    })
+}
+
+/// Describes a container that keeps exiting, for whatever cause: an error, an OOM kill, a failed liveness or startup probe.
+fn crash_loop(container: &ContainerStatus, settings: Settings, now: Timestamp) -> Option<String> {
+    let last = container.last_state.terminated.as_ref().filter(|last| !LOST.contains(&last.reason.as_str()))?;
+    let is_backing_off = waiting_reason(container) == "CrashLoopBackOff";
+    let is_recent = last.finished_at.is_some_and(|at| now.as_second() - at.as_second() <= settings.stabilization);
+    let exits = container.restart_count + i64::from(is_backing_off);
+    // An init container that has completed at last is neither running nor backing off.
+    (exits >= FAILURES_MAX && (is_backing_off || (is_recent && container.state.running.is_some())))
+        .then(|| format!("exited {exits} times, last with code {} ({})", last.exit_code, last.reason))
+}
+
+/// Seconds for which a running pod has failed its readiness probe, if that is too long: the stabilization time for a pod that has been
+/// ready, else the progress deadline, which the Deployment itself does not apply after a complete rollout.
+fn unready_too_long(pod: &Pod, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<i64> {
+    let since = pod.condition("ContainersReady").filter(|ready| ready.status == "False")?.last_transition_time?.as_second();
+    let started =
+        last_start(pod).filter(|_| pod.status.container_statuses.iter().all(|one| one.state.running.is_some()))?.as_second();
+    // The first status of a pod can be dated a second after its containers started.
+    let limit = if since > started + 1 { settings.stabilization.max(UNREADY_MIN) } else { deadline? };
+    Some(now.as_second() - since.max(started)).filter(|seconds| *seconds >= limit)
+}

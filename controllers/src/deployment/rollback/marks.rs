@@ -1,0 +1,60 @@
+//! The annotations of a ReplicaSet that record how its revision has behaved. They are never removed. Pure.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use super::{Settings, health, revision};
+use crate::model::{Pod, Workload};
+
+/// `true` once all replicas were available at the same time; `false` if a container entered a crash loop afterwards.
+pub const AVAILABLE: &str = "kontiki.io/available-revision";
+/// `true` once all replicas have stayed healthy for the stabilization time.
+pub const GOOD: &str = "kontiki.io/good-revision";
+/// The revision number under which the ReplicaSet failed.
+pub const FAILED: &str = "kontiki.io/failed-revision";
+
+/// Whether [`AVAILABLE`] is `true`.
+pub fn was_available(set: &Workload) -> bool {
+    set.metadata.annotation(AVAILABLE) == "true"
+}
+
+/// Whether it has [`GOOD`].
+pub fn is_good(set: &Workload) -> bool {
+    set.metadata.annotation(GOOD) == "true"
+}
+
+/// The value of [`FAILED`].
+pub fn failed_as(set: &Workload) -> Option<i64> {
+    set.metadata.annotation(FAILED).parse().ok()
+}
+
+/// Whether a user has applied its template again after it failed, which gave it a new revision number.
+pub fn is_reapplied(set: &Workload) -> bool {
+    failed_as(set).is_some_and(|failed| failed != revision(set))
+}
+
+/// The annotation to set on a ReplicaSet, old or new, of a Deployment with that many `replicas`.
+pub fn next_mark(
+    set: &Workload,
+    replicas: i64,
+    pods: &[Arc<Pod>],
+    settings: Settings,
+    now: Timestamp,
+) -> Option<(&'static str, bool)> {
+    if is_good(set) {
+        return None;
+    }
+    let active = pods.iter().filter(|pod| pod.is_active());
+    if was_available(set) && active.clone().any(|pod| health::is_crashing(pod)) {
+        return Some((AVAILABLE, false));
+    }
+    if replicas == 0 || set.spec.replicas < replicas || set.count("availableReplicas") < replicas {
+        return None;
+    }
+    let stable = active.filter(|pod| health::healthy_for(pod, now).is_some_and(|seconds| seconds >= settings.stabilization));
+    if i64::try_from(stable.count()).is_ok_and(|stable| stable >= replicas) {
+        return Some((GOOD, true));
+    }
+    (!set.metadata.annotations.contains_key(AVAILABLE)).then_some((AVAILABLE, true))
+}

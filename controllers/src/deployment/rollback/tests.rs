@@ -1,0 +1,200 @@
+//! Decisions of automatic rollback. The current time is second 1000, and the stabilization time 60 seconds.
+
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use super::{
+    marks::{AVAILABLE, FAILED, GOOD},
+    settings::{ENABLED, STABILIZATION},
+    *,
+};
+use crate::deployment::REVISION;
+
+const SETTINGS: Settings = Settings { stabilization: 60 };
+
+fn ago(seconds: i64) -> Timestamp {
+    Timestamp::from_second(1000 - seconds).unwrap()
+}
+
+fn deployment(annotations: &Value) -> Workload {
+    let metadata = json!({"generation": 4, "annotations": annotations});
+    let spec = json!({"replicas": 2, "progressDeadlineSeconds": 600});
+    serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": {"observedGeneration": 4}})).unwrap()
+}
+
+fn set(number: i64, marks: &[(&str, &str)]) -> Arc<Workload> {
+    let mut set = json!({
+        "metadata": {"name": format!("web-{number}"), "annotations": {REVISION: number.to_string()}},
+        "spec": {"replicas": 2}, "status": {"availableReplicas": 2},
+    });
+    marks.iter().for_each(|(name, value)| set["metadata"]["annotations"][name] = json!(value));
+    Arc::new(serde_json::from_value(set).unwrap())
+}
+
+/// A pod whose readiness changed `changed` seconds ago.
+fn pod(container: &Value, is_ready: bool, changed: i64) -> Pod {
+    let status = if is_ready { "True" } else { "False" };
+    let conditions =
+        ["Ready", "ContainersReady"].map(|name| json!({"type": name, "status": status, "lastTransitionTime": ago(changed)}));
+    let status = json!({"conditions": conditions, "containerStatuses": [container]});
+    serde_json::from_value(json!({"metadata": {"name": "p"}, "status": status})).unwrap()
+}
+
+fn running(seconds: i64) -> Value {
+    json!({"state": {"running": {"startedAt": ago(seconds)}}})
+}
+
+fn waiting(reason: &str) -> Value {
+    json!({"state": {"waiting": {"reason": reason}}})
+}
+
+fn restarted(mut container: Value, count: i64, reason: &str, seconds: i64) -> Value {
+    container["restartCount"] = json!(count);
+    container["lastState"] = json!({"terminated": {"reason": reason, "finishedAt": ago(seconds)}});
+    container
+}
+
+fn as_init(mut pod: Pod) -> Pod {
+    pod.status.init_container_statuses = std::mem::take(&mut pod.status.container_statuses);
+    pod
+}
+
+fn on_lost_node() -> Pod {
+    let mut pod = pod(&running(900), true, 800);
+    pod.status.conditions[0].status = "False".to_owned();
+    pod
+}
+
+fn reason(deployment: &Workload, pod: Pod, attempts: i64) -> String {
+    let attempts = Attempts::from([("p".to_owned(), attempts)]);
+    failure(deployment, &set(3, &[]), &[Arc::new(pod)], &attempts, SETTINGS, ago(0))
+        .map(|failure| failure.reason)
+        .unwrap_or_default()
+}
+
+#[test]
+fn a_revision_is_good_only_after_the_stabilization_time() {
+    let mark = |set: &Workload, replicas, second: Pod| {
+        next_mark(set, replicas, &[Arc::new(pod(&running(500), true, 500)), Arc::new(second)], SETTINGS, ago(0))
+    };
+    let (fresh, available) = (set(1, &[]), set(1, &[(AVAILABLE, "true")]));
+    assert_eq!(mark(&fresh, 2, pod(&running(1), true, 1)), Some((AVAILABLE, true)));
+    assert_eq!(mark(&available, 2, pod(&running(99), true, 59)), None);
+    assert_eq!(mark(&available, 2, pod(&running(3), true, 500)), None, "restarted without becoming unready");
+    assert_eq!(mark(&available, 2, pod(&running(99), false, 99)), None);
+    assert_eq!(mark(&available, 2, pod(&running(60), true, 60)), Some((GOOD, true)));
+    assert_eq!(mark(&available, 2, pod(&waiting("CrashLoopBackOff"), false, 1)), Some((AVAILABLE, false)));
+    assert_eq!(mark(&set(1, &[(AVAILABLE, "false")]), 2, pod(&running(1), true, 1)), None, "between two crashes");
+    assert_eq!(mark(&fresh, 3, pod(&running(60), true, 60)), None, "a replica is missing");
+    assert_eq!(mark(&fresh, 0, pod(&running(60), true, 60)), None);
+}
+
+#[test]
+fn repeated_failures_count_and_transient_ones_do_not() {
+    let (crash, completed) = ("CrashLoopBackOff", json!({"state": {"terminated": {"exitCode": 0}}}));
+    for (case, pod, attempts, expected) in [
+        ("third exit", pod(&restarted(waiting(crash), 2, "Error", 1), false, 1), 0, crash),
+        ("second exit", pod(&restarted(waiting(crash), 1, "Error", 1), false, 1), 0, ""),
+        ("OOM, in a long backoff", pod(&restarted(waiting(crash), 7, "OOMKilled", 200), false, 200), 0, crash),
+        ("liveness, ready in between", pod(&restarted(running(1), 3, "Error", 1), true, 1), 0, crash),
+        ("recovered", pod(&restarted(running(90), 3, "Error", 90), true, 90), 0, ""),
+        ("node restarts", pod(&restarted(running(1), 3, "ContainerStatusUnknown", 1), true, 1), 0, ""),
+        ("init", as_init(pod(&restarted(waiting(crash), 2, "Error", 1), false, 20)), 0, crash),
+        ("init, completed", as_init(pod(&restarted(completed, 3, "Error", 1), false, 40)), 0, ""),
+        ("invalid image", pod(&waiting("InvalidImageName"), false, 0), 0, "InvalidImageName"),
+        ("slow second pull", pod(&waiting("ErrImagePull"), false, 300), 1, ""),
+        ("third pull", pod(&waiting("ImagePullBackOff"), false, 30), 3, "ImagePullBackOff"),
+        ("pulled at last", pod(&running(1), true, 1), 3, ""),
+        ("missing Secret", as_init(pod(&waiting("CreateContainerConfigError"), false, 20)), 3, "CreateContainerConfigError"),
+        ("briefly unready", pod(&running(70), false, 59), 0, ""),
+        ("lost readiness", pod(&running(70), false, 60), 0, "PodNotReady"),
+        ("slow start", pod(&running(599), false, 700), 0, ""),
+        ("never ready", pod(&running(600), false, 700), 0, "PodNotReady"),
+        ("unschedulable after scaling", Pod::default(), 0, ""),
+        ("node loss", on_lost_node(), 0, ""),
+    ] {
+        assert_eq!(reason(&deployment(&json!({})), pod, attempts), expected, "{case}");
+    }
+}
+
+#[test]
+fn attempts_are_counted_per_container_without_backoffs() {
+    let event = |container: &str, message: &str, count: i64| json!({"involvedObject": {"fieldPath": container}, "message": message, "count": count});
+    let events = [
+        event("a", "Error: ErrImagePull", 2),
+        event("a", "Failed to pull image", 2),
+        event("a", "Error: ImagePullBackOff", 9),
+        event("b", "Error: ErrImagePull", 1),
+    ];
+    assert_eq!(health::count_attempts(&events), 2);
+}
+
+#[test]
+fn the_progress_deadline_counts_unless_a_lost_node_explains_it() {
+    let late = |name: &str| {
+        let mut deployment = deployment(&json!({}));
+        let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
+        deployment.status["conditions"] =
+            json!([{"type": "Progressing", "reason": "ProgressDeadlineExceeded", "message": message}]);
+        deployment
+    };
+    assert_eq!(reason(&late("web-3"), Pod::default(), 0), "ProgressDeadlineExceeded");
+    assert_eq!(reason(&late("web-2"), Pod::default(), 0), "");
+    assert_eq!(reason(&late("web-3"), on_lost_node(), 0), "");
+}
+
+#[test]
+fn a_failed_rollout_goes_back_to_the_last_good_revision() {
+    let (good, available) = ([(GOOD, "true")], [(AVAILABLE, "true")]);
+    let old = [set(1, &good), set(2, &good), set(3, &available), set(4, &[available[0], (FAILED, "4")]), set(5, &[])];
+    let targets = [0, 2, 3].map(|first| target(&old[first..]).map(|set| revision(set)));
+    assert_eq!(targets, [Some(2), Some(3), None]);
+
+    let kept = |enabled: &str, new: &Workload| -> Vec<_> {
+        retained(&deployment(&json!({ENABLED: enabled})), Some(new), &old).into_iter().map(|set| revision(set)).collect()
+    };
+    assert_eq!(kept("true", &set(6, &available)), [2, 4]);
+    assert_eq!(kept("true", &set(6, &good)), [4]);
+    assert!(kept("false", &set(6, &available)).is_empty());
+}
+
+#[test]
+fn good_revisions_and_edits_are_left_alone() {
+    let mut deployment = deployment(&json!({}));
+    assert!(is_on_probation(&deployment, &set(3, &[(AVAILABLE, "true")])));
+    assert!(is_on_probation(&deployment, &set(3, &[(FAILED, "3")])), "the rollback was interrupted");
+    assert!(!is_on_probation(&deployment, &set(5, &[(FAILED, "3")])), "applied again");
+    assert!(!is_on_probation(&deployment, &set(3, &[(GOOD, "true")])));
+    deployment.spec.paused = true;
+    assert!(!is_on_probation(&deployment, &set(3, &[])));
+    (deployment.spec.paused, deployment.metadata.generation) = (false, 5);
+    assert!(!is_on_probation(&deployment, &set(3, &[])), "the status is that of the previous generation");
+}
+
+#[test]
+fn the_condition_lasts_until_a_later_edit() {
+    let failed = set(2, &[(FAILED, "2")]);
+    assert!(!is_superseded(&set(3, &[(AVAILABLE, "true")]), &[&failed], true));
+    assert!(!is_superseded(&set(4, &[]), &[&failed], false));
+    assert!(is_superseded(&set(4, &[]), &[&failed], true));
+    assert!(is_superseded(&set(4, &[(FAILED, "2")]), &[], false));
+}
+
+#[test]
+fn invalid_annotations_are_reported() {
+    for (annotations, seconds, named) in [
+        (json!({}), None, None),
+        (json!({ENABLED: "true"}), Some(60), None),
+        (json!({ENABLED: "true", STABILIZATION: "0"}), Some(0), None),
+        (json!({ENABLED: "false", STABILIZATION: "5"}), None, None),
+        (json!({ENABLED: "yes"}), None, Some(ENABLED)),
+        (json!({ENABLED: "true", STABILIZATION: "2m"}), Some(60), Some(STABILIZATION)),
+        (json!({ENABLED: "true", STABILIZATION: "-1"}), Some(60), Some(STABILIZATION)),
+        (json!({STABILIZATION: "5"}), None, Some(STABILIZATION)),
+    ] {
+        let (settings, errors) = Settings::parse(&deployment(&annotations).metadata);
+        assert_eq!(settings.map(|settings| settings.stabilization), seconds, "{annotations}");
+        assert_eq!(errors.iter().map(|error| error.split([':', ' ']).next().unwrap()).collect::<Vec<_>>(), Vec::from_iter(named));
+    }
+}
