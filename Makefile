@@ -15,10 +15,11 @@ WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTF
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test build up down test unit simulation simulate end-to-end bench profile bench-chaos chaos lint fmt
+.PHONY: setup setup-test setup-vm build up down test unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
+setup-vm: ; @tools/setup.sh vm
 
 build: setup
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki
@@ -29,7 +30,7 @@ up: build
 down:
 	$(TARGET)/release/kontiki down $(ARGS)
 
-test: setup-test lint unit simulation end-to-end
+test: setup-test lint unit simulation end-to-end test-vm-short
 
 # What needs root is ignored unless root runs it.
 unit: setup
@@ -52,6 +53,15 @@ simulate: setup
 end-to-end: build
 	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_chaos
 
+# The release binary in a stock Debian virtual machine. DEBIAN=13 chooses the release; ARGS= passes options to tools/test-vm.sh.
+TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)
+
+test-vm: setup-vm build
+	$(TEST_VM) $(TARGET)/release/kontiki
+
+test-vm-short: setup-vm build
+	$(TEST_VM) --short $(TARGET)/release/kontiki
+
 bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
 	tools/bench.sh $(TARGET)/release/kontiki $(addprefix $(TARGET)/release/,store_load api_load pod_load)
@@ -71,6 +81,7 @@ chaos: build
 
 lint: setup-test
 	cargo fmt --all --check
+	shellcheck --external-sources tools/setup.sh tools/test-vm.sh tools/vm/*.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources

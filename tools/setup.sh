@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what building needs (`build`), and what lint and tests need besides (`test`).
+# Installs what building needs (`build`), what the virtual machine test needs besides (`vm`), or all that lint and tests need (`test`).
 # On Debian and Ubuntu as root it installs; elsewhere it says exactly what is missing.
 set -euo pipefail
 wanted=${1:-build}
@@ -16,6 +16,16 @@ need nft nftables
 need ip iproute2
 ls /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 || packages+=(libclang-dev)
 command -v clang++ >/dev/null 2>&1 || ls /usr/bin/clang++-[0-9]* >/dev/null 2>&1 || packages+=(clang)
+[ "$wanted" != test ] || need shellcheck shellcheck
+# The virtual machine test runs only as root on x86-64.
+if [ "$wanted" != build ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
+  need qemu-system-x86_64 qemu-system-x86
+  need mmdebstrap mmdebstrap
+  need mke2fs e2fsprogs
+  need dnsmasq dnsmasq-base
+  need ssh openssh-client
+  [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || packages+=(debian-archive-keyring)
+fi
 
 if [ ${#packages[@]} -gt 0 ]; then
   if command -v apt-get >/dev/null 2>&1 && [ "$(id -u)" = 0 ]; then

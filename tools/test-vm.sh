@@ -1,0 +1,137 @@
+#!/usr/bin/env bash
+# Tests a kontiki binary in a stock Debian virtual machine. See "The virtual machine test" in CONTRIBUTING.md.
+# shellcheck source-path=SCRIPTDIR
+set -euo pipefail
+shopt -s inherit_errexit
+tools=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
+
+usage() {
+  cat <<'TEXT'
+usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
+
+  --debian 12|13  Debian release of the guest (default 12)
+  --short         run the short form, on a one-node cluster
+  --keep-going    continue after a failed check, unless later checks depend on it
+  --debug         open a root shell in the guest when a check fails
+  --shell         run no checks: boot and open a root shell in the guest
+  FLAG...         flags for `kontiki up`, replacing the default cluster size
+TEXT
+}
+
+# skip REASON: a failure in CI, and in the full form, which only runs on request.
+skip() {
+  echo "the virtual machine test cannot run: $1" >&2
+  [ "$scenario" = short ] && [ -z "${CI:-}" ] || exit 1
+  echo "skipped" >&2
+  exit 0
+}
+
+# The path of a new user, from `up` to `down`.
+first_session() {
+  require "up from a login that ends" up_from_login
+  check "the cluster stays in its slice; firewall and sysctls are unchanged" host_is_untouched
+  require "the nginx example rolls out" deploy_nginx
+  check "nginx answers behind its Service" service_answers
+  check "a pod fetches a page from outside by name" outside_answers
+}
+
+tear_down() {
+  require "down" down
+  check "down leaves nothing behind" nothing_is_left
+}
+
+short() {
+  require "the guest is a stock host" host_is_stock
+  for round in first second; do
+    section "$round cluster"
+    first_session
+    tear_down
+  done
+}
+
+full() {
+  require "the guest is a stock host" host_is_stock
+  check "status and down without a cluster" no_cluster_is_reported
+  for round in first second; do
+    section "$round cluster"
+    first_session
+    check "cluster DNS" cluster_dns_answers
+    check "exec" exec_works
+    check "limits" limits_are_set
+    check "the cluster and its limits survive daemon-reload" survives_daemon_reload
+    check "OOM kill" oom_kill_is_reported
+    check "kubectl top" top_reports_usage
+    check "NetworkPolicy" network_policy_is_enforced
+    check "a hostPath write stays off the host" host_path_stays_in_the_node
+    tear_down
+  done
+
+  section "a host set up like Docker's"
+  require "FORWARD policy DROP and br_netfilter" configure_like_docker
+  first_session
+  check "NetworkPolicy" network_policy_is_enforced
+
+  section "reboot"
+  require "reboot with the cluster running" reboot_with_cluster
+  require "up from a login that ends" up_from_login
+  check "the objects are kept" objects_are_kept
+  check "the pods run again" pods_run_again
+  check "nginx answers behind its Service" service_answers
+  check "a pod fetches a page from outside by name" outside_answers
+  tear_down
+}
+
+arguments=("$@")
+debian=12 scenario=full keep_going='' debug=''
+while [[ ${1:-} == -* ]]; do
+  case $1 in
+    --debian) debian=${2:?--debian needs a release} && shift ;;
+    --short) scenario=short ;;
+    --shell) scenario=shell ;;
+    --keep-going) keep_going=1 ;;
+    --debug) debug=1 ;;
+    -h | --help) usage && exit ;;
+    *) echo "unknown option $1" >&2 && usage >&2 && exit 2 ;;
+  esac
+  shift
+done
+[ $# -gt 0 ] || { usage >&2 && exit 2; }
+[[ -f $1 && -x $1 ]] || { echo "$1 is not an executable file" >&2 && exit 2; }
+binary=$(realpath "$1")
+up_flags=("${@:2}")
+[[ $# -gt 1 || $scenario != short ]] || up_flags=(--servers 1 --agents 0)
+
+# The script runs itself again as PID 1 of new namespaces. The test reaches no other network, and none of its processes outlives it.
+if [ -z "${KONTIKI_VM_WORK:-}" ]; then
+  [ "$(id -u)" = 0 ] || skip "it needs root"
+  [ "$(uname -m)" = x86_64 ] || skip "it needs an x86-64 machine"
+  [ -c /dev/net/tun ] || skip "it needs /dev/net/tun"
+  for program in qemu-system-x86_64 mmdebstrap mke2fs dnsmasq ssh kubectl; do
+    command -v "$program" >/dev/null || skip "it needs $program"
+  done
+  KONTIKI_VM_IMAGE=$("$tools/vm/image.sh" "$debian")
+  KONTIKI_TEST_FILES=$("$tools/test-files.sh")
+  KONTIKI_VM_WORK=$(mktemp -d)
+  trap 'rm -rf "$KONTIKI_VM_WORK"' EXIT
+  export KONTIKI_VM_IMAGE KONTIKI_TEST_FILES KONTIKI_VM_WORK
+  setpriv --pdeathsig KILL unshare --net --pid --mount-proc --kill-child "$BASH" "${BASH_SOURCE[0]}" "${arguments[@]}"
+  exit
+fi
+trap 'exit 130' INT TERM
+image=$KONTIKI_VM_IMAGE test_files=$KONTIKI_TEST_FILES work=$KONTIKI_VM_WORK
+unset {HTTP,HTTPS,ALL}_PROXY {http,https,all}_proxy
+
+source "$tools/vm/runner.sh"
+source "$tools/vm/machine.sh"
+source "$tools/vm/checks.sh"
+
+section "Debian $debian"
+require "start the servers outside the guest" start_outside
+require "boot" boot
+require "install the binary" install_binary
+case $scenario in
+  short) short ;;
+  full) full ;;
+  shell) open_shell ;;
+esac
+finish
