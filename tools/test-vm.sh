@@ -29,7 +29,7 @@ skip() {
 # The path of a new user, from `up` to `down`.
 first_session() {
   require "up from a login that ends" up_from_login
-  check "the cluster stays in its slice; firewall and sysctls are unchanged" host_is_untouched
+  check "the cluster stays in its scope; firewall and sysctls are unchanged" host_is_untouched
   require "the nginx example rolls out" deploy_nginx
   check "nginx answers behind its Service" service_answers
   check "a pod fetches a page from outside by name" outside_answers

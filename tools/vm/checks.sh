@@ -2,8 +2,8 @@
 # shellcheck shell=bash disable=SC2154 # Variables come from tools/test-vm.sh.
 # shellcheck disable=SC2016 # Scripts in single quotes are expanded in the guest or in a pod.
 
-# What `down` may leave: shared parent directories, which must be empty, and the user's kubeconfig, which `down` checks for entries.
-allowed_leftovers='^file (/var/lib/kontiki(/clusters)?|/run/netns|/root/\.kube(/config)?)$'
+# What `down` may leave: the user's kubeconfig, without the cluster's entries.
+allowed_leftovers='^file /root/\.kube(/config)?$'
 
 in_client() { kubectl exec client -- "$@"; }
 
@@ -47,9 +47,10 @@ up_from_login() {
 }
 
 host_is_untouched() {
-  prints 'Delegate=yes' guest 'systemctl show --property=Delegate kontiki-kontiki.scope'
-  eventually state_is_unchanged '^(cgroup /kontiki\.slice$|(cgroup|process) /kontiki\.slice/kontiki-kontiki\.scope)' \
-    process cgroup firewall sysctl
+  local scope
+  prints '^yes$' guest 'systemctl show --value --property=Delegate kontiki-kontiki.scope'
+  scope=$(guest 'systemctl show --value --property=ControlGroup kontiki-kontiki.scope')
+  eventually state_is_unchanged "^cgroup ${scope%/*}$|^(cgroup |process 0::)$scope" process cgroup firewall sysctl
 }
 
 deploy_nginx() {

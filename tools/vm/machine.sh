@@ -62,7 +62,7 @@ YAML
 
 # In some nested virtual machines /dev/kvm opens but cannot run a guest. Without a root file system, a working one panics and exits.
 kvm_works() {
-  timeout --foreground 5 qemu-system-x86_64 -accel kvm -cpu host -m 256 -nodefaults -display none -no-reboot -serial "file:$work/probe.log" \
+  timeout --foreground 4 qemu-system-x86_64 -accel kvm -cpu host -m 256 -nodefaults -display none -no-reboot -serial "file:$work/probe.log" \
     -kernel "$image/vmlinuz" -append 'console=ttyS0 quiet panic=-1' </dev/null && grep -q 'Unable to mount root' "$work/probe.log"
 }
 
@@ -77,19 +77,22 @@ pack_files() {
 
 boot() {
   local accelerator=${KONTIKI_VM_ACCEL:-} cpu
+  local kernel=(root=/dev/vda rw console=ttyS0 quiet systemd.show_status=1 mitigations=off)
+  # A timer would change files during the test; the other units only make the boot slower.
+  kernel+=(systemd.mask={timers.target,getty.target,e2scrub_reap.service,modprobe@drm.service})
   if [ -z "$accelerator" ]; then
     if kvm_works; then accelerator=kvm; else accelerator=tcg; fi
   fi
   case $accelerator in
     kvm) cpu=host ;;
-    tcg) cpu=Westmere ;;
+    # With fixed addresses QEMU reuses the code that it translated for earlier processes, which halves the CPU time.
+    tcg) cpu=Westmere kernel+=(norandmaps nokaslr no_timer_check) ;;
     *) echo "KONTIKI_VM_ACCEL must be kvm or tcg, not '$accelerator'" >&2 && return 1 ;;
   esac
   pack_files
   # snapshot=on keeps the guest's writes in a temporary file, which lasts across a reboot.
   qemu-system-x86_64 -accel "$accelerator" -cpu "$cpu" -smp 2 -m 4096 -nodefaults -display none -daemonize \
-    -serial "file:$work/console.log" -kernel "$image/vmlinuz" -initrd "$image/initrd.img" \
-    -append 'root=/dev/vda rw console=ttyS0 quiet systemd.show_status=1 mitigations=off no_timer_check' \
+    -serial "file:$work/console.log" -kernel "$image/vmlinuz" -initrd "$image/initrd.img" -append "${kernel[*]}" \
     -drive "file=$image/root.img,format=raw,if=virtio,snapshot=on" -drive "file=$work/files.tar,format=raw,if=virtio,readonly=on" \
     -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci
   connect

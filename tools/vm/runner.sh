@@ -11,6 +11,15 @@ section() {
   echo "== $1"
 }
 
+# Prints the lines of checks.sh that led to the failed command.
+report_error() {
+  local frame line file
+  for ((frame = 1; frame < ${#BASH_SOURCE[@]}; frame++)); do
+    file=${BASH_SOURCE[frame]} line=${BASH_LINENO[frame - 1]}
+    [[ $file != */checks.sh ]] || echo "at tools/vm/checks.sh:$line:$(sed -n "${line}p" "$file")" >&2
+  done
+}
+
 # check TITLE FUNCTION: runs the function in a subshell, where any failed command fails the check.
 # Never call it in a condition or before `||`: bash would ignore `set -e` in the function.
 check() {
@@ -18,7 +27,7 @@ check() {
   set +e
   (
     set -eE
-    trap 'echo "failed in ${FUNCNAME[0]:-}: $BASH_COMMAND" >&2' ERR
+    trap 'report_error' ERR
     "$2"
   ) >"$work/check.log" 2>&1
   status=$?
