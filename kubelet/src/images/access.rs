@@ -31,7 +31,11 @@ impl Credential {
     /// Credentials of a Secret with that UID.
     pub fn new(secret: &str, auth: &RegistryAuth) -> Self {
         // The length keeps a name and a password apart.
-        let text = format!("{}:{}{}", auth.username.len(), auth.username, auth.password);
+        let mut text = format!("{}:{}{}", auth.username.len(), auth.username, auth.password);
+        // Hashes are stored, so those of credentials without tokens must not change.
+        if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
+            text = format!("tokens {:?} {:?} {text}", auth.identity_token, auth.registry_token);
+        }
         Self { secret: secret.to_owned(), hash: hex::encode(Sha256::digest(text)) }
     }
 
@@ -172,7 +176,7 @@ mod tests {
     const NAME: &str = "example.com/private";
 
     fn credential(secret: &str, password: &str) -> Credential {
-        Credential::new(secret, &RegistryAuth { username: "u".into(), password: password.into() })
+        Credential::new(secret, &RegistryAuth::login("u", password))
     }
 
     fn open(folder: &tempfile::TempDir) -> io::Result<ImageAccess> {
@@ -197,6 +201,16 @@ mod tests {
         access.forget(&access.private(), |_| true).unwrap();
         access.forget(&access.private(), |_| false).unwrap();
         assert_eq!(*access.records.lock(), Records::default());
+    }
+
+    #[test]
+    fn tokens_distinguish_credentials() {
+        let identity = |token: &str| RegistryAuth { identity_token: token.into(), ..RegistryAuth::login("u", "") };
+        let bearer = RegistryAuth { registry_token: "x".into(), ..RegistryAuth::login("u", "") };
+        let known = Credential::new("a", &identity("x"));
+        assert!(known.is_as_good_as(&Credential::new("b", &identity("x"))));
+        assert!([identity("y"), identity(""), bearer].iter().all(|other| !known.is_as_good_as(&Credential::new("b", other))));
+        assert_eq!(credential("a", "x").hash, hex::encode(Sha256::digest("1:ux")), "the format of stored hashes");
     }
 
     #[test]

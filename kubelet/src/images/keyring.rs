@@ -18,6 +18,10 @@ pub fn fits(place: &str, repository: &str) -> bool {
 }
 
 fn is_host(pattern: &str, host: &str) -> bool {
+    // An IPv6 address has no labels.
+    if host.starts_with('[') {
+        return pattern == host;
+    }
     let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
     let labels = |host: &'_ str| host.split(':').next().unwrap_or_default().split('.').map(str::to_owned).collect::<Vec<_>>();
     let (patterns, own) = (labels(pattern), labels(host));
@@ -69,6 +73,8 @@ mod tests {
             ("app?.example.com", "app1.example.com/a", true),
             ("example.com:5000", "example.com:5000/a", true),
             ("example.com", "example.com:5000/a", false),
+            ("[fd00::1]:5000", "[fd00::1]:5000/a", true),
+            ("[fd00::1]:5000", "[fd00::2]:5000/a", false),
         ] {
             assert_eq!(fits(place, repository), wanted, "{place} {repository}");
         }

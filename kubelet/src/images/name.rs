@@ -16,7 +16,22 @@ pub fn parse(image: &str) -> Result<Reference, RuntimeError> {
     if repository.chars().any(|c| c.is_ascii_uppercase()) {
         return Err(invalid(format!("invalid reference format: repository name ({repository}) must be lowercase")));
     }
-    image.parse::<Reference>().map_err(|_| invalid("invalid reference format".to_owned()))
+    let reference = if image.starts_with('[') { parse_with_ipv6_registry(image) } else { image.parse().ok() };
+    reference.ok_or_else(|| invalid("invalid reference format".to_owned()))
+}
+
+/// `Reference` does not parse a registry such as `[::1]:5000`.
+fn parse_with_ipv6_registry(image: &str) -> Option<Reference> {
+    let (address, rest) = image.strip_prefix('[')?.split_once(']')?;
+    address.parse::<std::net::Ipv6Addr>().ok().filter(|_| rest.starts_with([':', '/']))?;
+    let parsed: Reference = format!("localhost{rest}").parse().ok()?;
+    let registry = format!("[{address}]{}", parsed.registry().strip_prefix("localhost")?);
+    let (repository, tag) = (parsed.repository().to_owned(), parsed.tag().map(str::to_owned));
+    Some(match (tag, parsed.digest().map(str::to_owned)) {
+        (Some(tag), Some(digest)) => Reference::with_tag_and_digest(registry, repository, tag, digest),
+        (None, Some(digest)) => Reference::with_digest(registry, repository, digest),
+        (tag, None) => Reference::with_tag(registry, repository, tag?),
+    })
 }
 
 /// The name without tag and digest: `docker.io/library/nginx`.
@@ -42,6 +57,7 @@ mod tests {
             ("nginx:1.21", "docker.io/library/nginx:1.21"),
             ("me/app:v1", "docker.io/me/app:v1"),
             ("localhost:5000/app", "localhost:5000/app:latest"),
+            ("[::1]:5000/team/app", "[::1]:5000/team/app:latest"),
             ("registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"),
         ];
         for (given, wanted) in cases {

@@ -118,7 +118,7 @@ impl Providers {
             }),
         };
         let fitting = logins.into_iter().rev().filter(|(place, _)| fits(place, repository));
-        fitting.map(|(_, Login { username, password })| RegistryAuth { username, password }).collect()
+        fitting.map(|(_, Login { username, password })| RegistryAuth::login(username, password)).collect()
     }
 
     fn remembered(&self, provider: &str, repository: &str, told: Option<&Told>) -> Option<BTreeMap<String, Login>> {

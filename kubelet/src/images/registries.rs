@@ -1,123 +1,167 @@
-//! Where images of a registry are really fetched from: mirrors, from a file such as
+//! Registry configuration in the format of k3s' `registries.yaml`: mirrors, rewrites, credentials and TLS.
 //!
-//! ```yaml
-//! mirrors:
-//!   docker.io:
-//!     endpoint: ["http://mirror.example:5000"]
-//! ```
-//!
-//! In: a name. Out: endpoints to try in turn, the registry itself last.
+//! Maps an image reference to the endpoints that are tried in order, the registry's own endpoint last.
+//! <https://docs.k3s.io/installation/private-registry>
 
-use std::{collections::BTreeMap, path::Path};
+mod address;
+mod bundle;
+mod file;
+mod rewrite;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod yaml;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
 
 use oci_client::Reference;
-use serde::Deserialize;
+use url::Url;
 
-/// The file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+use self::{address::Address, rewrite::Rewrite};
+pub(super) use self::{address::is_loopback, tls::Tls};
+use crate::runtime::RegistryAuth;
+
+/// Key of the entry that applies to every host without an entry of its own.
+const WILDCARD: &str = "*";
+
+/// A validated `registries.yaml`, with the contents of the TLS files that it references.
+#[derive(Clone, Debug, Default)]
 pub struct Registries {
-    /// Mirrors by the registry that they stand for; `*` stands for all.
-    pub mirrors: BTreeMap<String, Mirror>,
+    /// By the registry in image names.
+    mirrors: BTreeMap<String, Mirror>,
+    /// By the host of an endpoint.
+    configs: BTreeMap<String, HostConfig>,
+    warnings: Vec<String>,
 }
 
-/// Mirrors of one registry.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Mirror {
-    /// Addresses, tried in this order.
-    pub endpoint: Vec<String>,
+#[derive(Clone, Debug, Default)]
+struct Mirror {
+    endpoints: Vec<Address>,
+    rewrites: Vec<Rewrite>,
 }
 
-/// Why the file cannot be used.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostConfig {
+    pub auth: Option<RegistryAuth>,
+    pub tls: Option<Tls>,
+}
+
+impl HostConfig {
+    /// Takes each section that is missing here from `other`.
+    fn or(self, other: Self) -> Self {
+        Self { auth: self.auth.or(other.auth), tls: self.tls.or(other.tls) }
+    }
+}
+
+/// Why a configuration is rejected. Each message includes its cause, and none includes a credential.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistriesError {
-    /// It cannot be read.
-    #[error("cannot read {0}")]
-    Read(String, #[source] std::io::Error),
-    /// It is not such a file.
-    #[error("{0} is no list of mirrors")]
-    Parse(String, #[source] serde_norway::Error),
-    /// An address is no URL.
-    #[error("endpoint {0:?} must begin with http:// or https://")]
-    Endpoint(String),
+    /// The file is missing, unreadable or not text.
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, io::Error),
+    /// An error in the contents of a file.
+    #[error("{0}: {1}")]
+    File(PathBuf, Box<Self>),
+    /// The text is not YAML.
+    #[error("invalid YAML: {0}")]
+    Syntax(serde_norway::Error),
+    /// The path of a key, and what is wrong with its value.
+    #[error("{0}: {1}")]
+    Invalid(String, String),
 }
 
-/// One place to fetch from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
-    /// Host and port.
-    pub host: String,
-    /// Whether it is spoken to without TLS.
-    pub plain: bool,
+/// One location of an image's repository.
+#[derive(Clone, Debug)]
+pub(super) struct Endpoint {
+    /// Root of the registry API, usually ending in `/v2`.
+    pub root: Url,
+    /// For a loopback registry of unknown scheme: the root with the other scheme.
+    pub alternate: Option<Url>,
+    /// The repository, after rewrites.
+    pub repository: String,
+    /// For a mirror: the registry in the image's name, sent as the `ns` query parameter.
+    pub namespace: Option<String>,
+    pub auth: Option<RegistryAuth>,
+    pub tls: Option<Tls>,
 }
 
 impl Registries {
-    /// Reads the file.
+    /// Reads and validates a file. Relative paths in it are resolved against its directory.
     pub fn read(path: &Path) -> Result<Self, RegistriesError> {
-        let text = std::fs::read_to_string(path).map_err(|error| RegistriesError::Read(path.display().to_string(), error))?;
-        let read: Self =
-            serde_norway::from_str(&text).map_err(|error| RegistriesError::Parse(path.display().to_string(), error))?;
-        for endpoint in read.mirrors.values().flat_map(|mirror| &mirror.endpoint) {
-            parse(endpoint).ok_or_else(|| RegistriesError::Endpoint(endpoint.clone()))?;
-        }
-        Ok(read)
+        let text = std::fs::read(path).and_then(yaml::decode).map_err(|error| RegistriesError::Read(path.to_owned(), error))?;
+        let parsed = Self::parse(&text, path.parent().unwrap_or(Path::new("")));
+        let mut registries = parsed.map_err(|error| RegistriesError::File(path.to_owned(), Box::new(error)))?;
+        registries.warnings.iter_mut().for_each(|warning| *warning = format!("{}: {warning}", path.display()));
+        Ok(registries)
     }
 
-    /// Where to fetch an image from.
-    pub fn endpoints(&self, reference: &Reference) -> Vec<Endpoint> {
-        let registry = reference.registry();
-        let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));
-        let mut endpoints: Vec<_> = mirror.into_iter().flat_map(|mirror| &mirror.endpoint).filter_map(|url| parse(url)).collect();
-        let own = Endpoint { host: reference.resolve_registry().to_owned(), plain: is_local(registry) };
-        if !endpoints.contains(&own) {
-            endpoints.push(own);
+    /// Validates a configuration and loads its TLS files. Relative paths are resolved against `directory`.
+    pub fn parse(text: &str, directory: &Path) -> Result<Self, RegistriesError> {
+        file::parse(&yaml::documents(text).map_err(RegistriesError::Syntax)?, directory)
+    }
+
+    /// Adds the entries of `other`, which replace a registry's mirror entry, a host's `auth` and a host's `tls`.
+    pub fn merge(&mut self, other: Self) {
+        self.mirrors.extend(other.mirrors);
+        for (host, config) in other.configs {
+            let own = self.configs.remove(&host).unwrap_or_default();
+            self.configs.insert(host, config.or(own));
+        }
+        self.warnings.extend(other.warnings);
+    }
+
+    /// Settings that k3s accepts but that have no effect, as messages for the user.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// The endpoints of an image, in the order in which they are tried.
+    pub(super) fn endpoints(&self, image: &Reference) -> Vec<Endpoint> {
+        let registry = image.registry().to_ascii_lowercase();
+        let mirror = address::aliases(&registry).into_iter().chain([WILDCARD]).find_map(|name| self.mirrors.get(name));
+        let default = Address::of_registry(&registry);
+        let mut endpoints: Vec<Endpoint> = Vec::new();
+        for address in mirror.into_iter().flat_map(|mirror| &mirror.endpoints).chain(&default) {
+            let own = default.as_ref().filter(|default| default.is_same(address));
+            let rewrites = mirror.filter(|_| own.is_none()).map_or(&[][..], |mirror| &mirror.rewrites);
+            let config = self.host_config(&address.root).or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
+            let alternate = own.unwrap_or(address).alternate.clone();
+            for root in address.roots() {
+                let endpoint = Endpoint {
+                    root,
+                    alternate: alternate.clone(),
+                    repository: rewrite::apply(rewrites, image.repository()),
+                    namespace: (!address::aliases(&registry).contains(&&*address.host)).then(|| image.registry().to_owned()),
+                    auth: address.auth.clone().or_else(|| config.auth.clone()),
+                    tls: config.tls.clone(),
+                };
+                if !endpoints.iter().any(|earlier| earlier.root == endpoint.root && earlier.repository == endpoint.repository) {
+                    endpoints.push(endpoint);
+                }
+            }
         }
         endpoints
     }
-}
 
-fn parse(url: &str) -> Option<Endpoint> {
-    let (scheme, rest) = url.split_once("://")?;
-    let host = rest.split('/').next().filter(|host| !host.is_empty())?;
-    match scheme {
-        "http" => Some(Endpoint { host: host.to_owned(), plain: true }),
-        "https" => Some(Endpoint { host: host.to_owned(), plain: false }),
-        _ => None,
+    /// The entry that names a URL's host, with or without the scheme's default port. The wildcard is not considered.
+    pub(super) fn host_config(&self, url: &Url) -> Option<HostConfig> {
+        let host = url.host_str()?;
+        let with_port = format!("{host}:{}", url.port_or_known_default()?);
+        let without_port = if url.port().is_none() { address::aliases(host) } else { Vec::new() };
+        let names = [with_port.as_str()].into_iter().chain(without_port);
+        names.filter_map(|name| self.configs.get(name).cloned()).reduce(HostConfig::or)
     }
 }
 
-/// As Docker and containerd have it: a registry on this machine speaks plainly.
-fn is_local(registry: &str) -> bool {
-    let host = registry.split(':').next().unwrap_or_default();
-    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn mirrors_come_first_and_the_registry_last() {
-        let text = "mirrors:\n  docker.io:\n    endpoint: [\"http://10.0.0.1:5000\", \"https://mirror.example\"]\n";
-        let registries: Registries = serde_norway::from_str(text).unwrap();
-        let hosts = |image: &str| -> Vec<(String, bool)> {
-            let endpoints = registries.endpoints(&image.parse().unwrap());
-            endpoints.into_iter().map(|endpoint| (endpoint.host, endpoint.plain)).collect()
-        };
-        assert_eq!(
-            hosts("nginx:1"),
-            [("10.0.0.1:5000".into(), true), ("mirror.example".into(), false), ("index.docker.io".into(), false)]
-        );
-        assert_eq!(hosts("localhost:5000/a"), [("localhost:5000".into(), true)]);
-        assert_eq!(hosts("quay.io/a"), [("quay.io".into(), false)]);
-    }
-
-    #[test]
-    fn a_wrong_file_is_refused() {
-        assert!(serde_norway::from_str::<Registries>("mirorrs: {}").is_err());
-        assert_eq!(parse("ftp://x"), None);
-        assert_eq!(parse("mirror.example"), None);
+/// Configurations are equal if their bundles are.
+impl PartialEq for Registries {
+    fn eq(&self, other: &Self) -> bool {
+        self.bundle(Path::new("")) == other.bundle(Path::new(""))
     }
 }
+
+impl Eq for Registries {}

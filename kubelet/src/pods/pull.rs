@@ -237,7 +237,6 @@ impl providers::Owner for Owner<'_> {
 
 /// Credentials for an image's registry in an entry of a Secret: Docker's configuration file, or the older one that has nothing else.
 fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
-    use base64::{Engine, engine::general_purpose::STANDARD};
     let repository = name::parse(image).map(|reference| name::repository(&reference)).unwrap_or_default();
     let config: Value = serde_json::from_slice(config).unwrap_or_default();
     let all = match key {
@@ -248,12 +247,14 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
     // Of two places the narrower one comes later in the alphabet, and counts first.
     let entries = all.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
     let parse = |entry: &Value| {
-        if let (Some(username), Some(password)) = (entry["username"].as_str(), entry["password"].as_str()) {
-            return Some(RegistryAuth { username: username.to_owned(), password: password.to_owned() });
-        }
-        let text = String::from_utf8(STANDARD.decode(entry["auth"].as_str()?).ok()?).ok()?;
-        let (username, password) = text.split_once(':')?;
-        Some(RegistryAuth { username: username.to_owned(), password: password.to_owned() })
+        let field = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
+        let (username, password) = match (field("username"), field("password")) {
+            (username, password) if !username.is_empty() && !password.is_empty() => (username, password),
+            incomplete => RegistryAuth::decode_login(&field("auth")).unwrap_or(incomplete),
+        };
+        let auth =
+            RegistryAuth { username, password, identity_token: field("identitytoken"), registry_token: field("registrytoken") };
+        (auth != RegistryAuth::default()).then_some(auth)
     };
     entries.filter(|(place, _)| fits(place, &repository)).filter_map(|(_, entry)| parse(entry)).collect()
 }
@@ -286,6 +287,17 @@ mod tests {
         let old = br#"{"quay.io": {"auth": "bWU6cHc="}}"#;
         assert_eq!(credentials_in(".dockercfg", old, "quay.io/a")[0].username, "me");
         assert!(credentials_in("other", old, "quay.io/a").is_empty());
+    }
+
+    #[test]
+    fn pull_secrets_can_hold_tokens() {
+        let entry = |entry: &str| credentials_in(".dockercfg", format!(r#"{{"r.test": {entry}}}"#).as_bytes(), "r.test/a");
+        let identity = RegistryAuth { identity_token: "t".into(), ..RegistryAuth::login("me", "") };
+        assert_eq!(entry(r#"{"username": "", "password": "", "auth": "bWU6", "identitytoken": "t"}"#), [identity]);
+        assert_eq!(entry(r#"{"identitytoken": "t"}"#)[0].identity_token, "t");
+        assert_eq!(entry(r#"{"registrytoken": "t"}"#)[0].registry_token, "t");
+        assert_eq!(entry(r#"{"auth": "bWU6cHc"}"#), [RegistryAuth::login("me", "pw")]);
+        assert!(entry("{}").is_empty());
     }
 
     #[test]

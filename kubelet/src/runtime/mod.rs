@@ -8,6 +8,7 @@ pub mod embedded;
 mod fence;
 mod figures;
 pub mod measured;
+mod registry_auth;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -21,6 +22,7 @@ pub use self::{
         ContainerDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
         Throttling, Traffic, Transfer, Usage,
     },
+    registry_auth::RegistryAuth,
 };
 use crate::{cgroups::pages::Pages, images::Found};
 
@@ -336,15 +338,6 @@ pub struct Image {
     pub size: u64,
     /// User of the image, as written in it.
     pub user: String,
-}
-
-/// Name and password for a registry.
-#[derive(Clone, Debug, Default)]
-pub struct RegistryAuth {
-    /// User.
-    pub username: String,
-    /// Password or token.
-    pub password: String,
 }
 
 /// A command to run in a container with its streams attached.

@@ -1,0 +1,157 @@
+//! Selects the HTTP proxy of a request, from `--image-proxy` or from the environment as Go does. Pure.
+//! <https://pkg.go.dev/golang.org/x/net/http/httpproxy>
+
+use std::net::IpAddr;
+
+use url::{Host, Url};
+
+use crate::images::registries::is_loopback;
+
+/// A proxy's URL, or why the setting cannot be used. The URL may contain credentials and is never logged.
+type Setting = Option<Result<Url, String>>;
+
+/// The proxy settings of an agent.
+pub struct Proxies {
+    http: Setting,
+    https: Setting,
+    /// With `--image-proxy`, loopback means the proxy's machine: local nodes reach the host's registries that way.
+    includes_loopback: bool,
+    no_proxy: Vec<String>,
+}
+
+impl Proxies {
+    /// `environment` returns the value of a variable.
+    pub fn new(image_proxy: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Self {
+        let variable = |name: &str| {
+            [name.to_owned(), name.to_lowercase()].iter().filter_map(|name| environment(name)).find(|value| !value.is_empty())
+        };
+        let image_proxy = image_proxy.filter(|url| !url.is_empty());
+        let from_variable = |name: &str| variable(name).map(|value| parse(name, &value));
+        let setting = |name: &str| match image_proxy {
+            Some(url) => Some(parse("--image-proxy", url)),
+            // Go does not read ALL_PROXY, so a SOCKS proxy there is meant for other programs.
+            None => from_variable(name).or_else(|| from_variable("ALL_PROXY").filter(Result::is_ok)),
+        };
+        let no_proxy = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
+        Self {
+            http: setting("HTTP_PROXY"),
+            https: setting("HTTPS_PROXY"),
+            includes_loopback: image_proxy.is_some(),
+            no_proxy: no_proxy.split(',').map(str::trim).filter(|entry| !entry.is_empty()).map(str::to_owned).collect(),
+        }
+    }
+
+    /// The proxy for a URL; `None` for a direct connection.
+    pub fn select(&self, url: &Url) -> Result<Option<&Url>, String> {
+        if (is_loopback(url) && !self.includes_loopback) || self.no_proxy.iter().any(|entry| matches(entry, url)) {
+            return Ok(None);
+        }
+        let setting = if url.scheme() == "https" { &self.https } else { &self.http };
+        setting.as_ref().map(|proxy| proxy.as_ref().map_err(Clone::clone)).transpose()
+    }
+}
+
+fn parse(source: &str, text: &str) -> Result<Url, String> {
+    let text = if text.contains("://") { text.to_owned() } else { format!("http://{}", text.trim()) };
+    match Url::parse(&text) {
+        Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
+        Ok(url) => Err(format!("{source}: {} proxies are not supported, only http and https", url.scheme())),
+        Err(error) => Err(format!("{source} is not a valid URL: {error}")),
+    }
+}
+
+/// Whether an entry of `NO_PROXY` covers a URL: `*`, a CIDR, or an address or domain with an optional port.
+fn matches(entry: &str, url: &Url) -> bool {
+    let address = match url.host() {
+        Some(Host::Ipv4(address)) => Some(IpAddr::V4(address)),
+        Some(Host::Ipv6(address)) => Some(IpAddr::V6(address)),
+        _ => None,
+    };
+    if entry == "*" {
+        return true;
+    }
+    if let Some((network, length)) = entry.split_once('/') {
+        return address.is_some_and(|address| is_in_network(address, network, length));
+    }
+    let is_bare_ipv6 = entry.ends_with(']') || entry.parse::<IpAddr>().is_ok();
+    let (host, port) = entry.rsplit_once(':').filter(|_| !is_bare_ipv6).map_or((entry, None), |(host, port)| (host, Some(port)));
+    if port.is_some_and(|port| port.parse().ok() != url.port_or_known_default()) {
+        return false;
+    }
+    if address.is_some() {
+        return host.trim_matches(['[', ']']).parse().ok() == address;
+    }
+    let name = url.host_str().unwrap_or_default();
+    match host.strip_prefix("*.").or_else(|| host.strip_prefix('.')) {
+        Some(parent) => name.ends_with(&format!(".{parent}")),
+        None => name == host || name.ends_with(&format!(".{host}")),
+    }
+}
+
+fn is_in_network(address: IpAddr, network: &str, length: &str) -> bool {
+    let common_bits = match (address, network.parse()) {
+        (IpAddr::V4(address), Ok(IpAddr::V4(network))) => (address.to_bits() ^ network.to_bits()).leading_zeros(),
+        (IpAddr::V6(address), Ok(IpAddr::V6(network))) => (address.to_bits() ^ network.to_bits()).leading_zeros(),
+        _ => return false,
+    };
+    length.parse::<u32>().is_ok_and(|length| common_bits >= length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn select(image_proxy: Option<&str>, environment: &[(&str, &str)], url: &str) -> Result<Option<String>, String> {
+        let variable = |name: &str| environment.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+        let proxies = Proxies::new(image_proxy, variable);
+        Ok(proxies.select(&url.parse().unwrap())?.map(|proxy| proxy.host_str().unwrap().to_owned()))
+    }
+
+    #[test]
+    fn the_flag_covers_every_request_and_the_environment_excludes_loopback() {
+        let environment = [("HTTPS_PROXY", "secure:3128"), ("HTTP_PROXY", ""), ("http_proxy", "http://plain:3128")];
+        for (url, expected) in [
+            ("https://r.test", Some("secure")),
+            ("http://r.test", Some("plain")),
+            ("http://localhost:5001", None),
+            ("https://127.0.0.2", None),
+            ("http://[::1]:5001", None),
+        ] {
+            assert_eq!(select(None, &environment, url).unwrap().as_deref(), expected, "{url}");
+            assert_eq!(select(Some("http://flag:1"), &environment, url).unwrap().as_deref(), Some("flag"), "{url}");
+        }
+        assert_eq!(select(None, &[("HTTP_PROXY", "plain")], "https://r.test"), Ok(None));
+        assert_eq!(select(None, &[("all_proxy", "all")], "https://r.test"), Ok(Some("all".to_owned())));
+    }
+
+    #[test]
+    fn no_proxy_matches_as_in_go() {
+        for (entry, url, is_direct) in [
+            ("*", "https://10.0.0.1", true),
+            ("a.test, Corp.test", "https://corp.test", true),
+            ("corp.test", "https://r.corp.test:5000", true),
+            ("corp.test", "https://notcorp.test", false),
+            (".corp.test", "https://corp.test", false),
+            ("*.corp.test", "https://r.corp.test", true),
+            ("corp.test:443", "https://corp.test", true),
+            ("corp.test:5000", "https://corp.test", false),
+            ("10.0.0.0/8", "http://10.9.0.1:5000", true),
+            ("10.0.0.0/8", "http://11.0.0.1", false),
+            ("fd00::/8", "http://[fd12::1]", true),
+            ("fd00::1", "http://[fd00::1]:5000", true),
+            ("[fd00::1]:5000", "http://[fd00::1]:5001", false),
+            ("10.0.0.1:5000", "http://10.0.0.1:5000", true),
+            (",", "https://corp.test", false),
+        ] {
+            assert_eq!(select(Some("flag"), &[("no_proxy", entry)], url).unwrap().is_none(), is_direct, "{entry} {url}");
+        }
+    }
+
+    #[test]
+    fn an_unusable_proxy_is_an_error_without_its_password() {
+        for url in ["socks5://u:secret@p:1", "http://u:secret@p:port"] {
+            let error = select(None, &[("HTTPS_PROXY", url)], "https://r.test").unwrap_err();
+            assert!(error.starts_with("HTTPS_PROXY") && !error.contains("secret"), "{error}");
+        }
+    }
+}
