@@ -1,0 +1,52 @@
+//! Authenticates a client of the proxy by the process that owns its socket.
+//!
+//! A `hostNetwork` pod has its node's address, and with the default `CAP_NET_RAW` it could read a password off the link or set
+//! a packet mark. It cannot make one of the node's own processes hold its socket.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    local::{cgroup, egress::socket_table, paths::Paths, trouble},
+    shape::Node,
+};
+
+/// The kernel's table is not a snapshot: a read can skip a socket while others are being closed.
+const TABLE_READS: usize = 3;
+
+/// Succeeds if the connection from `peer` to `proxy` belongs to a process of a node that is not in a container. Blocks.
+pub fn check(paths: &Paths, nodes: &[Node], peer: SocketAddr, proxy: SocketAddr) -> Result<()> {
+    let node = nodes.iter().find(|node| node.address == peer.ip()).context("the client is not a node")?;
+    let init = trouble::running(paths, node).context("the client's node is not running")?;
+    let inode = (0..TABLE_READS).find_map(|_| socket_inode(init, peer, proxy)).context("the client's socket is closed")?;
+    let socket = PathBuf::from(format!("socket:[{inode}]"));
+    let node_mounts = mount_namespace(init).context("the client's node has stopped")?;
+    // With cgroup v1 a container stays in this cgroup in hierarchies that the runtime does not manage, but it always has a
+    // mount namespace of its own.
+    let mut processes = cgroup::processes(&paths.node_system_cgroup(&node.name))?.into_iter();
+    let is_owner = |pid: i32| mount_namespace(pid).as_ref() == Some(&node_mounts) && has_open(pid, &socket);
+    ensure!(processes.any(is_owner), "the client is a pod on {}", node.name);
+    Ok(())
+}
+
+/// Looks a connection up in the network namespace of a process.
+fn socket_inode(pid: i32, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+    ["tcp", "tcp6"].into_iter().find_map(|table| {
+        let table = fs::read_to_string(format!("/proc/{pid}/net/{table}")).ok()?;
+        socket_table::parse(&table).find(|entry| entry.local == local && entry.remote == remote).map(|entry| entry.inode)
+    })
+}
+
+fn mount_namespace(pid: i32) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()
+}
+
+fn has_open(pid: i32, file: &Path) -> bool {
+    let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    descriptors.any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|target| target == file))
+}
