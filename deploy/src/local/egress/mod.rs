@@ -39,8 +39,10 @@ pub fn check_environment() -> Result<()> {
     ProxyEnvironment::from_process().map(drop)
 }
 
-/// Starts the egress services of a cluster whose link exists. The task ends after `cancel`.
+/// Starts the egress services of a cluster whose link exists. The task ends after `cancel`. A failure triggers `cancel`:
+/// the supervisor's runtime waits for the forwarder's thread before the error is printed.
 pub async fn start(paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Result<JoinHandle<()>> {
+    let cancel_on_failure = cancel.clone().drop_guard();
     let environment = ProxyEnvironment::from_process()?;
     let networks = Networks::of(shape)?;
     let limits = Limits::of_process();
@@ -52,7 +54,7 @@ pub async fn start(paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> 
         let relay = relay::start(&mut services, &sockets, paths.link(), shape.ip_family, networks, limits).await;
         relay.context("connect the cluster to the host's network (`kontiki up --offline` does without)")?;
     }
-    let cancel = cancel.clone();
+    let cancel = cancel_on_failure.disarm();
     Ok(tokio::spawn(async move {
         cancel.cancelled().await;
         services.shutdown().await;
