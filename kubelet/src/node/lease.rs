@@ -7,6 +7,7 @@ use kontiki_api::resources::{LEASES, NODES};
 use kontiki_client::{Client, Error, Patch, leader::micro_time};
 use serde_json::{Value, json};
 
+use super::{HEARTBEAT_GRACE, failures::Failures};
 use crate::Options;
 
 const NAMESPACE: &str = "kube-node-lease";
@@ -19,11 +20,15 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Renews for ever.
 pub async fn renew(options: &Options) {
+    let mut failures = Failures::new("cannot renew the node's lease", HEARTBEAT_GRACE);
     loop {
         let wait = match renew_once(&options.client, &options.node_name).await {
-            Ok(()) => PERIOD,
+            Ok(()) => {
+                failures.reset();
+                PERIOD
+            }
             Err(error) => {
-                tracing::warn!(%error, "cannot renew the node's lease");
+                failures.log(&error);
                 RETRY
             }
         };

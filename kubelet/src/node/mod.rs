@@ -5,6 +5,7 @@
 //! change that people watch for.
 //! <https://kubernetes.io/docs/concepts/architecture/nodes/#node-heartbeats>
 
+mod failures;
 mod lease;
 mod memory_end;
 pub mod object;
@@ -23,6 +24,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    failures::Failures,
     object::{Conditions, describe, lasting_labels, patch, status},
     own::OwnNode,
 };
@@ -34,6 +36,10 @@ const REPORT_PERIOD: Duration = Duration::from_secs(300);
 const LOOK_PERIOD: Duration = Duration::from_secs(10);
 /// First and longest pause after an error.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(7));
+/// How long registration may fail before a warning: the API servers may be starting too.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(20);
+/// How long status and Lease updates may fail before a warning: enough for an election, and well within the Lease's duration.
+const HEARTBEAT_GRACE: Duration = Duration::from_secs(5);
 
 /// The node, as events refer to it: Kubernetes has the name for the UID there.
 pub fn reference(node_name: &str) -> ObjectReference {
@@ -91,13 +97,14 @@ pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &
 /// Registers the node; ends when it is there. The conditions are those that it has.
 async fn register(herald: &Herald<'_>) -> Conditions {
     let mut pause = RETRY.0;
+    let mut failures = Failures::new("cannot register the node", REGISTRATION_GRACE);
     loop {
         match try_register(herald).await {
             Ok(conditions) => {
                 tracing::info!(node = herald.options.node_name, "registered");
                 return conditions;
             }
-            Err(error) => tracing::warn!(%error, "cannot register the node; trying again"),
+            Err(error) => failures.log(&error),
         }
         let jitter = rand::rng().random_range(0.75..1.25);
         tokio::time::sleep(pause.mul_f64(jitter)).await;
@@ -132,6 +139,7 @@ async fn report(herald: &Herald<'_>, node_health: &NodeHealth, mut own: OwnNode,
     let mut told_in = 0;
     let mut pause = RETRY.0;
     let mut is_closed = false;
+    let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
         let images = options.runtime.list_images().await.unwrap_or_default();
         let ready = *network.borrow_and_update();
@@ -162,10 +170,11 @@ async fn report(herald: &Herald<'_>, node_health: &NodeHealth, mut own: OwnNode,
                     told_in = node["metadata"]["resourceVersion"].as_str().and_then(|own| own.parse().ok()).unwrap_or_default();
                     sent = Some((wanted, tokio::time::Instant::now()));
                     node_health.was_told(told);
+                    failures.reset();
                     pause = RETRY.0;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot report the node's status; trying again");
+                    failures.log(&error);
                     if error.is_not_found() {
                         // Somebody deleted the node: it registers again.
                         conditions = register(herald).await;
