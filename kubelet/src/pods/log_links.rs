@@ -40,10 +40,28 @@ pub fn make(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> 
 
 /// Removes the link to the log of a container that is gone.
 pub fn remove(folder: &Path, pod: &Pod, container: &str, id: &str) -> io::Result<()> {
-    match fs::remove_file(link(folder, pod, container, id)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+    unlink(&link(folder, pod, container, id))
+}
+
+/// Removes a link unless it is gone already: the workers of all pods sweep the same directory concurrently.
+fn unlink(link: &Path) -> io::Result<()> {
+    match fs::remove_file(link) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_path(link, &error)),
         _ => Ok(()),
     }
+}
+
+/// The entries of the directory; none if it does not exist.
+fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Ok(entries) => Ok(entries.flatten().map(|entry| entry.path()).collect()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(with_path(directory, &error)),
+    }
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// Removes the links to these logs, whatever their containers were called.
@@ -51,9 +69,9 @@ pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     if logs.is_empty() {
         return Ok(());
     }
-    for path in fs::read_dir(folder)?.flatten().map(|entry| entry.path()) {
+    for path in list(folder)? {
         if fs::read_link(&path).is_ok_and(|log| logs.contains(&log)) {
-            fs::remove_file(path)?;
+            unlink(&path)?;
         }
     }
     Ok(())
@@ -61,14 +79,10 @@ pub fn remove_to(folder: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
 
 /// Removes all links whose log's folder is gone. A log alone may be missing for a moment, while it is rotated.
 pub fn sweep(folder: &Path) -> io::Result<()> {
-    let links = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        links => links?,
-    };
-    for path in links.flatten().map(|entry| entry.path()) {
+    for path in list(folder)? {
         let is_lost = fs::read_link(&path).is_ok_and(|log| log.parent().is_some_and(|folder| !folder.exists()));
         if is_lost {
-            fs::remove_file(path)?;
+            unlink(&path)?;
         }
     }
     Ok(())
@@ -80,6 +94,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn concurrent_sweeps_tolerate_links_that_are_already_gone() {
+        let directory = tempfile::tempdir().unwrap();
+        for number in 0..2000 {
+            symlink(directory.path().join("deleted/0.log"), directory.path().join(format!("{number}.log"))).unwrap();
+        }
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| sweep(directory.path()).unwrap());
+            }
+        });
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+        remove_to(&directory.path().join("missing"), &BTreeSet::from([PathBuf::from("0.log")])).unwrap();
+    }
 
     #[test]
     fn a_link_leads_to_a_log_as_long_as_there_is_one() {
