@@ -127,6 +127,8 @@ pub struct Memory {
     /// When ends of containers were noticed that let all of the pod begin anew, by container identifier; in nanoseconds since
     /// the epoch.
     pub begun_anew: BTreeMap<String, i64>,
+    /// When containers were found to be lost, by container ID; in nanoseconds since the epoch.
+    pub lost_at: BTreeMap<String, i64>,
     /// What probes found, by container identifier.
     pub verdicts: BTreeMap<String, Verdicts>,
     /// Set when the kubelet itself ended the pod.

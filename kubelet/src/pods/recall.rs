@@ -6,7 +6,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-use super::model::{self, Observed};
+use super::model::{self, Memory, Observed};
 use crate::runtime::{Container, ContainerState};
 
 /// What identifiers begin with in the API.
@@ -27,6 +27,30 @@ impl Observed {
         let lost: Vec<_> = lost.filter_map(last_seen).collect();
         self.containers.extend(lost);
         self
+    }
+}
+
+impl Memory {
+    /// Records when each lost container was first found missing. Its real end is unknown, so this is reported as `finishedAt`.
+    pub fn note_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
+        let lists = pod.status.iter().flat_map(|status| {
+            [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
+        });
+        let statuses: Vec<&ContainerStatus> = lists.flatten().flatten().collect();
+        let has_id =
+            |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(|api_id| api_id.strip_prefix(SCHEME)) == Some(id);
+        // The API may still show a container as running after its replacement has started.
+        self.lost_at.retain(|id, _| {
+            observed.containers.iter().any(|container| container.id == *id)
+                || statuses.iter().any(|status| has_id(&status.container_id, id))
+        });
+        for lost in observed.containers.iter().filter(|container| container.state == ContainerState::Unknown) {
+            // A time that was reported before the kubelet restarted stays.
+            let states = statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
+            let end = states.filter_map(|state| state.terminated.as_ref()).find(|end| has_id(&end.container_id, &lost.id));
+            let reported = end.and_then(|end| end.finished_at.clone());
+            self.lost_at.entry(lost.id.clone()).or_insert(nanoseconds(Some(&reported.unwrap_or(Time(now)))).max(lost.started_at));
+        }
     }
 }
 

@@ -201,7 +201,13 @@ impl Input<'_> {
         let own = format!("{SCHEME}{}", newest.id);
         let is_another = |end: &ContainerStateTerminated| end.container_id.as_ref() != Some(&own);
         match recall::last_seen(known) {
-            Some(before) if before.id != newest.id => Some(self.terminated(&before)),
+            Some(mut before) if before.id != newest.id => {
+                if before.state == ContainerState::Unknown {
+                    // It ended no later than this, in case the time of its loss went with a restart of the kubelet.
+                    before.finished_at = before.finished_at.max(newest.created_at);
+                }
+                Some(self.terminated(&before))
+            }
             _ => {
                 let last = known.last_state.as_ref();
                 last.filter(|last| last.terminated.as_ref().is_some_and(is_another)).map(|last| json!(last))
@@ -239,12 +245,13 @@ impl Input<'_> {
 
     fn terminated(&self, container: &Container) -> Value {
         let unknown = container.state == ContainerState::Unknown;
+        let lost_at = self.memory.lost_at.get(&container.id).copied().filter(|_| unknown);
         let mut terminated = json!({
             "exitCode": if unknown { LOST_CODE } else { container.exit_code },
             "reason": if unknown { LOST } else { container.reason.as_str() },
             "containerID": format!("{SCHEME}{}", container.id),
             "startedAt": time_of(container.started_at),
-            "finishedAt": time_of(container.finished_at),
+            "finishedAt": time_of(lost_at.unwrap_or(container.finished_at)),
         });
         let left = self.memory.messages.get(&container.id).filter(|message| !message.is_empty());
         let message = left.unwrap_or(&container.message);

@@ -160,6 +160,7 @@ impl Worker {
             let mut memory = self.memory.lock();
             memory.count_runs(&observed);
             memory.note_ends(&pod, &observed, now);
+            memory.note_losses(&pod, &observed, now);
             memory.clone()
         };
         let plan = plan::plan(&pod, desired.removed, &observed, &memory, now);

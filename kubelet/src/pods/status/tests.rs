@@ -244,3 +244,26 @@ fn the_run_before_a_power_cut_is_told_of() {
     let waited = json!({"containerID": "kontiki://c", "state": {"waiting": {}}, "lastState": own});
     assert!(last(waited).is_null(), "its own end is not that of a run before");
 }
+
+#[test]
+fn a_lost_container_finishes_when_its_loss_is_noticed() {
+    let sync = |pod: &Pod, observed: &Observed, memory: &mut Memory, second: i64| {
+        memory.note_losses(pod, observed, Timestamp::from_second(second).unwrap());
+        build(pod, observed, memory, &BTreeMap::new())
+    };
+    let with_status = |status: Value| Pod { status: Some(serde_json::from_value(status).unwrap()), ..pod("Always") };
+    let finished_at = |status: &Value, state: &str| status["containerStatuses"][0][state]["terminated"]["finishedAt"].clone();
+    let running = with_status(sync(&pod("Always"), &observed(ContainerState::Running, 0), &mut Memory::default(), 1));
+    let mut replaced = observed(ContainerState::Running, 0);
+    (replaced.containers[0].id, replaced.containers[0].attempt) = ("next".into(), 1);
+    // The node lost power, or only the container's shim died.
+    for lost in [Observed::default().recall(&running), observed(ContainerState::Unknown, 0)] {
+        let mut memory = Memory::default();
+        let reported = sync(&running, &lost, &mut memory, 50);
+        assert_eq!(finished_at(&reported, "state"), "1970-01-01T00:00:50Z");
+        assert_eq!(finished_at(&sync(&running, &lost, &mut memory, 51), "state"), "1970-01-01T00:00:50Z");
+        assert_eq!(finished_at(&sync(&running, &replaced, &mut memory, 52), "lastState"), "1970-01-01T00:00:50Z");
+        let after_restart = sync(&with_status(reported), &lost, &mut Memory::default(), 53);
+        assert_eq!(finished_at(&after_restart, "state"), "1970-01-01T00:00:50Z");
+    }
+}
