@@ -8,8 +8,8 @@ use kontiki_api::{
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("roles-1.36.txt");
-/// What this binary does differently: all controllers share one identity, a node is its own proxy and keeps its network policies, and
-/// figures are served to whoever may look, with nothing installed.
+/// What this binary does differently: all controllers share one identity, a node is its own proxy and DNS server and enforces its
+/// network policies, and figures are served to whoever may look, with nothing installed.
 const OWN: &str = "\
 role kontiki:controller-manager
   * | * | create delete deletecollection get list patch update watch
@@ -20,9 +20,12 @@ role kontiki:network-policies
   core | namespaces pods | list watch
 role kontiki:metrics-reader part-of:admin part-of:edit part-of:view
   metrics.k8s.io | nodes pods | get list watch
+role kube-system/kontiki:cluster-dns
+  core | configmaps | get list watch | kube-dns
 bind kontiki:controller-manager kontiki:controller-manager user=system:kube-controller-manager
 bind kontiki:node-proxier system:node-proxier group=system:nodes
 bind kontiki:network-policies kontiki:network-policies group=system:nodes
+bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
 ";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
