@@ -80,7 +80,7 @@ fn is_of(kind: Kind, address: &IpAddr) -> bool {
     (kind == Kind::A && address.is_ipv4()) || (kind == Kind::Aaaa && address.is_ipv6())
 }
 
-fn addresses(kind: Kind, all: impl Iterator<Item = IpAddr>) -> BTreeSet<Record> {
+pub(super) fn addresses(kind: Kind, all: impl Iterator<Item = IpAddr>) -> BTreeSet<Record> {
     all.filter(|address| is_of(kind, address)).map(Record::Address).collect()
 }
 
@@ -290,7 +290,7 @@ fn pod(labels: &[&str], kind: Kind) -> Answer {
 }
 
 /// The address of `4.3.2.1.in-addr.arpa`, or of 32 hexadecimal digits under `ip6.arpa`.
-fn reverse(name: &str) -> Option<IpAddr> {
+pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         let digits: Vec<&str> = digits.split('.').collect();
         if digits.len() != 32 || digits.iter().any(|digit| digit.len() != 1) {

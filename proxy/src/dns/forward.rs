@@ -1,9 +1,12 @@
-//! Names of elsewhere: asked of the node's own resolvers, as they came.
+//! Forwards queries for names outside the cluster to other DNS servers, unchanged except for the ID.
 
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs},
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,13 +16,13 @@ use tokio::{
     sync::Semaphore,
 };
 
+use super::PORT;
+
 /// How long one resolver may take.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Largest answer over UDP.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// Port of DNS.
-const PORT: u16 = 53;
 /// Bytes at the beginning of a question that its answer repeats.
 const NUMBER_BYTES: usize = 2;
 
@@ -38,19 +41,29 @@ pub fn resolvers(resolv_conf: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
 /// node's kubelet is the same process: it must never be short of files, of which a service has 1024 where nobody says more.
 const QUESTIONS_MAX: usize = 256;
 
-/// The node's resolvers.
+/// A list of equivalent DNS servers.
 pub struct Upstream {
     resolvers: Vec<SocketAddr>,
     /// Place of the one that answered last, where the next question begins: one that is dead costs a question its whole time.
     first: AtomicUsize,
     /// Room for questions.
-    room: Semaphore,
+    room: Arc<Semaphore>,
 }
 
 impl Upstream {
     /// With these resolvers.
     pub fn new(resolvers: Vec<SocketAddr>) -> Self {
-        Self { resolvers, first: AtomicUsize::new(0), room: Semaphore::new(QUESTIONS_MAX) }
+        Self { resolvers, first: AtomicUsize::new(0), room: Arc::new(Semaphore::new(QUESTIONS_MAX)) }
+    }
+
+    /// Another list of servers that shares this one's limit of queries in flight.
+    pub fn with_servers(&self, resolvers: Vec<SocketAddr>) -> Self {
+        Self { resolvers, first: AtomicUsize::new(0), room: Arc::clone(&self.room) }
+    }
+
+    /// The servers, in their configured order.
+    pub fn servers(&self) -> &[SocketAddr] {
+        &self.resolvers
     }
 
     /// The first answer of the resolvers, tried in turn. Where too many wait for one already, it fails at once. They are asked

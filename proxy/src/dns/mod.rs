@@ -1,17 +1,25 @@
 //! The cluster's DNS server, on every node.
 //!
-//! In: queries of pods. Out: answers from memory ([`answer`], pure); other names come from the node's own
-//! resolvers, and are remembered for a short while.
+//! In: queries of pods. Out: answers from memory ([`answer`], pure); other names are forwarded and cached
+//! briefly. The ConfigMap `kube-system/kube-dns` sets static hosts and the servers to forward to.
 //! <https://github.com/kubernetes/dns/blob/master/docs/specification.md>, version 1.1.
 
 pub mod answer;
 mod cache;
+mod config_map;
 mod datagrams;
 mod forward;
+mod hosts;
 pub mod metrics;
+mod name;
 mod resolve;
 mod response;
+mod routing;
 pub mod server;
+mod settings;
 mod stream;
 
 pub use self::forward::resolvers;
+
+/// The standard port of DNS.
+const PORT: u16 = 53;

@@ -13,14 +13,15 @@ use hickory_proto::{
         },
     },
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 
 use super::{
     answer::{Answer, Kind, Record, Zone},
-    cache::Cache,
     forward::Upstream,
     metrics,
+    name::is_within,
+    routing::Router,
 };
 use crate::index::Index;
 
@@ -60,10 +61,8 @@ pub struct Resolver {
     pub domain: String,
     /// Address of the server itself.
     pub server: IpAddr,
-    /// Resolvers for other names.
-    pub upstream: Upstream,
-    /// Their answers.
-    pub cache: Mutex<Cache>,
+    /// Static hosts, and the servers for names outside the cluster.
+    pub router: Router,
 }
 
 fn kind_of(kind: RecordType) -> Kind {
@@ -110,16 +109,23 @@ fn shuffle_addresses(records: &mut Vec<WireRecord>) {
 
 impl Resolver {
     fn ask(&self, name: &str, kind: Kind) -> (Answer, BTreeSet<(String, IpAddr)>) {
+        let routes = self.router.current();
+        if let Some(records) = routes.hosts.records(name, kind) {
+            return (Answer::Found(records), BTreeSet::new());
+        }
         let index = self.index.read();
         let zone = Zone { domain: &self.domain, server: self.server, index: &index };
-        let answer = zone.answer(name, kind);
+        let answer = match zone.answer(name, kind) {
+            Answer::Elsewhere => routes.hosts.reverse_records(name, kind).map_or(Answer::Elsewhere, Answer::Found),
+            answer => answer,
+        };
         let beside = if let Answer::Found(records) = &answer { zone.beside(records) } else { BTreeSet::new() };
         (answer, beside)
     }
 
     /// Whether a name is of this cluster's domain.
     pub fn is_own(&self, name: &Name) -> bool {
-        plain(name).strip_suffix(&self.domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+        is_within(&plain(name), &self.domain)
     }
 
     /// Answers. `query` is the question as it came, for those who are asked instead.
@@ -150,7 +156,8 @@ impl Resolver {
                     reply.answers.extend(followed);
                     reply.code = code;
                 }
-                if reply.answers.is_empty() {
+                // Resolvers discard a response whose SOA record is of an unrelated zone.
+                if reply.answers.is_empty() && self.is_own(asked) {
                     reply.authorities.extend(self.authority());
                 }
                 for (name, address) in beside {
@@ -195,11 +202,13 @@ impl Resolver {
     async fn elsewhere(&self, asked: &Name, kind: RecordType, query: &[u8]) -> Reply {
         let question = (plain(asked), u16::from(kind));
         let is_common = is_common(query);
-        let known = if is_common { self.cache.lock().get(&question, Instant::now()) } else { None };
-        metrics::count_cache(known.is_some());
+        let routes = self.router.current();
+        let known = if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };
+        let is_cached = known.is_some();
+        metrics::count_cache(is_cached);
         let message = match known {
             Some(message) => Ok(message),
-            None => self.forward(query).await,
+            None => Self::forward(routes.servers_for(&question.0), query).await,
         };
         match message {
             Ok(message) => {
@@ -210,8 +219,9 @@ impl Resolver {
                     authorities: message.authorities.clone(),
                     additionals: Vec::new(),
                 };
-                if is_common && matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
-                    self.cache.lock().put(question, &message, Instant::now());
+                // Storing a cached response again would extend its lifetime with every query.
+                if is_common && !is_cached && matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+                    routes.cache.lock().put(question, &message, Instant::now());
                 }
                 reply
             }
@@ -222,9 +232,9 @@ impl Resolver {
         }
     }
 
-    async fn forward(&self, query: &[u8]) -> Result<Message, String> {
+    async fn forward(servers: &Upstream, query: &[u8]) -> Result<Message, String> {
         metrics::count_forward();
-        let answer = self.upstream.forward(query).await.map_err(|error| error.to_string())?;
+        let answer = servers.forward(query).await.map_err(|error| error.to_string())?;
         Message::from_vec(&answer).map_err(|error| error.to_string())
     }
 

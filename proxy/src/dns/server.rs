@@ -14,7 +14,7 @@ use hickory_server::{
     server::{Request, RequestHandler, ResponseHandler, ResponseInfo},
     zone_handler::MessageResponseBuilder,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::{
     net::{TcpListener, UdpSocket},
     process::Command,
@@ -22,17 +22,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    cache::Cache,
+    PORT,
+    config_map::Loader,
     datagrams,
-    forward::Upstream,
     metrics::{self, Asked},
     resolve::{Reply, Resolver},
+    routing::Router,
+    settings::ClusterDns,
     stream,
 };
 use crate::{Error, Options, http, index::Index};
 
-/// Port of DNS.
-const PORT: u16 = 53;
 /// Pause before a port that somebody else has is tried again.
 const RETRY: Duration = Duration::from_secs(2);
 /// How often it is seen to that the address is still there.
@@ -42,9 +42,14 @@ const LOOK_PERIOD: Duration = Duration::from_secs(2);
 /// which alone can end the pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
-    let (domain, upstream) = (options.cluster_domain.to_lowercase(), Upstream::new(options.upstream.clone()));
-    let resolver = Resolver { index, domain, server: address.into(), upstream, cache: Mutex::new(Cache::default()) };
-    answer(address, Handler { resolver: Arc::new(resolver) }, cancel).await;
+    let cluster = ClusterDns { domain: options.cluster_domain.to_lowercase(), address: address.into() };
+    let router = Router::new(options.upstream.clone());
+    let resolver = Arc::new(Resolver { index, domain: cluster.domain.clone(), server: cluster.address, router });
+    let loader = Loader::restore(&resolver.router, cluster, options.dns_state_file.clone());
+    tokio::join!(
+        answer(address, Handler { resolver: Arc::clone(&resolver) }, cancel),
+        cancel.run_until_cancelled(loader.watch(options, cancel)),
+    );
 }
 
 async fn answer(address: Ipv4Addr, handler: Handler, cancel: &CancellationToken) {
@@ -217,8 +222,7 @@ mod tests {
             index: Arc::new(RwLock::new(index)),
             domain: "cluster.local".to_owned(),
             server: Ipv4Addr::new(10, 96, 0, 10).into(),
-            upstream: Upstream::new(Vec::new()),
-            cache: Mutex::new(Cache::default()),
+            router: Router::new(Vec::new()),
         };
         Handler { resolver: Arc::new(resolver) }
     }

@@ -3,11 +3,12 @@
 
 use std::net::SocketAddr;
 
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::index::tests::index;
+use crate::{dns::settings::tests::parse, index::tests::index};
 
 /// Answers every query that wants an answer with one address, and counts.
 async fn elsewhere() -> (SocketAddr, Arc<Mutex<usize>>) {
@@ -49,8 +50,7 @@ fn resolver(upstream: Vec<SocketAddr>) -> Resolver {
         index: Arc::new(RwLock::new(index)),
         domain: "cluster.local".into(),
         server: "10.96.0.10".parse().unwrap(),
-        upstream: Upstream::new(upstream),
-        cache: Mutex::new(Cache::default()),
+        router: Router::new(upstream),
     }
 }
 
@@ -160,4 +160,66 @@ async fn each_endpoint_comes_first_at_times_and_behind_the_names_that_lead_to_it
         }
         assert_eq!(Vec::from_iter(first), ["10.244.0.2", "10.244.0.3"], "{name}");
     }
+}
+
+#[tokio::test]
+async fn queries_go_to_the_longest_stub_domain_and_the_cache_ends_with_the_settings() {
+    let servers = [elsewhere().await, elsewhere().await, elsewhere().await, elsewhere().await];
+    let [node, upstream, corp, lab] = servers.each_ref().map(|(address, _)| *address);
+    let resolver = resolver(vec![node]);
+    let receiver_of = async |name: &str| {
+        ask(&resolver, name, RecordType::A).await;
+        servers.iter().find(|(_, count)| std::mem::take(&mut *count.lock()) > 0).map(|(address, _)| *address)
+    };
+    assert_eq!(receiver_of("a.corp.example").await, Some(node));
+    let stub_domains = json!({"corp.example": [corp], "lab.corp.example": [lab], "local": [lab]}).to_string();
+    let settings = parse(&[("stubDomains", &stub_domains), ("upstreamNameservers", &json!([upstream]).to_string())]);
+    resolver.router.configure(settings.unwrap());
+    for (name, expected) in [
+        ("a.corp.example", Some(corp)),
+        ("CORP.example", Some(corp)),
+        ("a.lab.corp.example", Some(lab)),
+        ("notcorp.example", Some(upstream)),
+        ("outside.n.svc.cluster.local", Some(upstream)),
+        ("web.n.svc.cluster.local", None),
+    ] {
+        assert_eq!(receiver_of(name).await, expected, "{name}");
+    }
+    resolver.router.configure(parse(&[]).unwrap());
+    assert_eq!(receiver_of("a.corp.example").await, Some(node));
+}
+
+#[tokio::test]
+async fn static_hosts_have_forward_and_reverse_records() {
+    let resolver = resolver(Vec::new());
+    let hosts = "# Office\r\n192.0.2.7\tDB.example. db # primary\r\n\r\nfd00::7 db\r\n10.96.0.7 example.org";
+    resolver.router.configure(parse(&[("hosts", hosts)]).unwrap());
+    for (name, kind, expected) in [
+        ("db.example", RecordType::A, "192.0.2.7"),
+        ("db.example", RecordType::AAAA, ""),
+        ("db", RecordType::AAAA, "fd00::7"),
+        ("7.2.0.192.in-addr.arpa", RecordType::PTR, "db.example."),
+        ("7.0.96.10.in-addr.arpa", RecordType::PTR, "web.n.svc.cluster.local."),
+        ("outside.n.svc.cluster.local", RecordType::A, "example.org. 10.96.0.7"),
+    ] {
+        let reply = ask(&resolver, name, kind).await;
+        let data: Vec<String> = reply.answers.iter().map(|record| record.data.to_string()).collect();
+        assert_eq!(
+            (reply.code, data.join(" ").as_str(), reply.authorities.len()),
+            (ResponseCode::NoError, expected, 0),
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_cache_hit_does_not_extend_the_lifetime_of_the_response() {
+    let resolver = resolver(Vec::new());
+    let (routes, key) = (resolver.router.current(), ("example.org".to_owned(), u16::from(RecordType::A)));
+    let mut response = Message::query();
+    response.add_answer(WireRecord::from_rdata(whole("example.org").unwrap(), 600, RData::A(A::new(192, 0, 2, 1))));
+    let stored_at = Instant::now();
+    routes.cache.lock().put(key.clone(), &response, stored_at);
+    assert_eq!(ask(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
+    assert!(routes.cache.lock().get(&key, stored_at + std::time::Duration::from_secs(30)).is_none());
 }

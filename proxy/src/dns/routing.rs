@@ -1,0 +1,62 @@
+//! Where names outside the cluster are resolved under one version of the settings.
+//!
+//! Invariant: each version has its own cache, so a response to a query that was in flight during a change is never served
+//! under the new settings.
+
+use std::{collections::HashMap, iter::successors, net::SocketAddr, sync::Arc};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::{cache::Cache, forward::Upstream, hosts::Hosts, settings::Settings};
+
+/// One version of the settings, with its cache.
+pub struct Routes {
+    /// Static records.
+    pub hosts: Hosts,
+    /// Responses of the servers below.
+    pub cache: Mutex<Cache>,
+    stub_domains: HashMap<String, Upstream>,
+    default: Upstream,
+}
+
+impl Routes {
+    /// The servers of the longest stub domain that contains `name`, or else the upstream servers.
+    pub fn servers_for(&self, name: &str) -> &Upstream {
+        let mut domains = successors(Some(name), |domain| Some(domain.split_once('.')?.1));
+        domains.find_map(|domain| self.stub_domains.get(domain)).unwrap_or(&self.default)
+    }
+}
+
+/// Holds the current [`Routes`].
+pub struct Router {
+    current: RwLock<Arc<Routes>>,
+    /// The node's resolvers. All versions share their limit of queries in flight.
+    node: Upstream,
+    /// Has no servers, only the limit that all stub domains share: an unreachable stub domain must not block other names.
+    stub_limit: Upstream,
+}
+
+impl Router {
+    /// Starts with the default settings, which forward to `node_resolvers`.
+    pub fn new(node_resolvers: Vec<SocketAddr>) -> Self {
+        let (node, stub_limit) = (Upstream::new(node_resolvers), Upstream::new(Vec::new()));
+        Self { current: RwLock::new(routes(Settings::default(), &node, &stub_limit)), node, stub_limit }
+    }
+
+    /// The routes for a query that starts now.
+    pub fn current(&self) -> Arc<Routes> {
+        Arc::clone(&self.current.read())
+    }
+
+    /// Replaces the settings and discards all cached responses.
+    pub fn configure(&self, settings: Settings) {
+        *self.current.write() = routes(settings, &self.node, &self.stub_limit);
+    }
+}
+
+fn routes(settings: Settings, node: &Upstream, stub_limit: &Upstream) -> Arc<Routes> {
+    let Settings { stub_domains, upstream, hosts } = settings;
+    let stub_domains = stub_domains.into_iter().map(|(domain, servers)| (domain, stub_limit.with_servers(servers))).collect();
+    let default = node.with_servers(if upstream.is_empty() { node.servers().to_vec() } else { upstream });
+    Arc::new(Routes { hosts, cache: Mutex::default(), stub_domains, default })
+}
