@@ -1,6 +1,8 @@
 //! What never changes of the tables for Services: maps, hooks, masquerading. Pure.
 
-use std::fmt::Write;
+use std::{fmt::Write, net::IpAddr};
+
+use kontiki_api::cidr::Cidr;
 
 use crate::endpoints::Family;
 
@@ -131,6 +133,22 @@ pub fn base(family: Family, pod_cidr: &str) -> String {
            chain input {{ type filter hook input priority filter; policy accept; ct state new jump refuse; }}\n\
            chain forward {{ type filter hook forward priority filter; policy accept; ct state new jump refuse; }}\n\
            chain local {{ type filter hook output priority filter; policy accept; ct state new jump refuse; }}\n"
+    )
+}
+
+/// Chains that refuse connections to the ports of a loopback `range` that no Service endpoint serves.
+///
+/// The kernel silently drops a pod's packet for 127.0.0.0/8 and cannot route a reset from there, and on the node the packet would
+/// reach any wildcard listener. So whatever the Services' DNAT leaves is translated to `sink`, an address of the node, and rejected
+/// on arrival. ICMP passes, so `ping` succeeds as it does on the host.
+#[must_use]
+pub fn refuse_unassigned(range: Cidr, sink: IpAddr) -> String {
+    let divert = format!("priority -99; policy accept; ip daddr {range} dnat to {sink};");
+    let reject = format!("ct original ip daddr {range} ip daddr {sink} meta l4proto != icmp goto reject_all");
+    format!(
+        "chain unassigned_prerouting {{ type nat hook prerouting {divert} }}\n\
+         chain unassigned_output {{ type nat hook output {divert} }}\n\
+         chain unassigned_input {{ type filter hook input priority filter; policy accept; ct state new {reject}; }}\n"
     )
 }
 

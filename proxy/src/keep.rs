@@ -9,7 +9,10 @@ use std::{
 };
 
 use jiff::Timestamp;
-use kontiki_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
+use kontiki_api::{
+    cidr::Cidr,
+    resources::{ENDPOINT_SLICES, NODES, SERVICES},
+};
 use kontiki_client::reflector::{Change, Reflector, ReflectorOptions};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -61,6 +64,7 @@ pub struct Keeper {
     node_addresses: Vec<IpAddr>,
     pod_cidr: String,
     dns_address: IpAddr,
+    loopback_load_balancers: Option<Cidr>,
 }
 
 impl Keeper {
@@ -103,6 +107,7 @@ impl Keeper {
             node_addresses: options.node_addresses.clone(),
             pod_cidr: options.pod_cidr.clone(),
             dns_address: options.dns_address.into(),
+            loopback_load_balancers: options.loopback_load_balancers,
         }
     }
 
@@ -110,7 +115,13 @@ impl Keeper {
         let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
         let (node_addresses, pod_cidr) = (self.node_addresses.clone(), self.pod_cidr.clone());
-        Surroundings { node: Arc::new(node), node_addresses, pod_cidr, dns_address: self.dns_address }
+        Surroundings {
+            node: Arc::new(node),
+            node_addresses,
+            pod_cidr,
+            dns_address: self.dns_address,
+            loopback_load_balancers: self.loopback_load_balancers,
+        }
     }
 
     /// Keeps the rules until `cancel`.
@@ -177,6 +188,12 @@ impl Keeper {
         service.map(|service| rules::fragment(service, index.slices_of(key), around, family)).unwrap_or_default()
     }
 
+    /// The fixed part of a family's table.
+    fn base(&self, family: Family, pod_cidr: &str) -> String {
+        let range = self.loopback_load_balancers.filter(|_| family == Family::V4);
+        base::base(family, pod_cidr) + &range.map(|range| base::refuse_unassigned(range, self.dns_address)).unwrap_or_default()
+    }
+
     /// Brings one family's table up to date; says whether the kernel took it.
     async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &Surroundings) -> bool {
         let family = table.family;
@@ -185,7 +202,7 @@ impl Keeper {
         // A family that nobody uses needs no table.
         let needed = table.applied || !pod_cidr.is_empty() || table.family == Family::V4 || !table.state.is_empty();
         let anew = needed && !table.applied;
-        let script = if anew { table.state.whole(&base::base(table.family, pod_cidr)) } else { script };
+        let script = if anew { table.state.whole(&self.base(family, pod_cidr)) } else { script };
         let clients = if anew { table.clients().await } else { String::new() };
         if needed && !script.is_empty() {
             if let Err(error) = nft::apply(&script).await {
@@ -296,6 +313,7 @@ mod tests {
             node_addresses: vec!["192.168.7.1".parse().unwrap()],
             pod_cidr: "10.244.0.0/16".to_owned(),
             dns_address: "10.96.0.10".parse().unwrap(),
+            loopback_load_balancers: None,
         }
     }
 

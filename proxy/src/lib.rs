@@ -24,10 +24,12 @@ pub mod status;
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
 };
 
 use futures::future::BoxFuture;
+use kontiki_api::cidr::Cidr;
 use kontiki_client::Client;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
@@ -47,8 +49,12 @@ pub struct Options {
     pub dns_address: Ipv4Addr,
     /// Domain of the cluster's names.
     pub cluster_domain: String,
-    /// Resolvers for other names.
+    /// The node's resolvers, which receive all other names unless the DNS ConfigMap names other servers.
     pub upstream: Vec<SocketAddr>,
+    /// File that keeps the last valid DNS ConfigMap across restarts.
+    pub dns_state_file: PathBuf,
+    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
+    pub loopback_load_balancers: Option<Cidr>,
     /// The node's network policies.
     pub policies: Arc<policies::Policies>,
 }

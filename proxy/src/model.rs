@@ -140,12 +140,6 @@ impl Service {
         list.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
-    /// Addresses of load balancers that lead here.
-    pub fn load_balancers(&self) -> impl Iterator<Item = IpAddr> {
-        let ingress = self.status.load_balancer.ingress.iter().filter(|ingress| ingress.ip_mode != "Proxy");
-        ingress.filter_map(|ingress| ingress.ip.parse().ok())
-    }
-
     /// Seconds that a client stays with its endpoint; `None` where it does not.
     pub fn affinity(&self) -> Option<u32> {
         let config = self.spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());

@@ -29,6 +29,14 @@ pub struct Surroundings {
     pub pod_cidr: String,
     /// Address of the DNS server: every node answers there itself.
     pub dns_address: IpAddr,
+    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
+    pub loopback_load_balancers: Option<Cidr>,
+}
+
+impl Surroundings {
+    fn is_loopback_load_balancer(&self, address: IpAddr) -> bool {
+        self.loopback_load_balancers.is_some_and(|range| range.place(address).is_some())
+    }
 }
 
 /// What a Service needs of one family.
@@ -55,8 +63,15 @@ pub fn fragment<'a>(
         addresses.iter().for_each(|address| writer.inside(*address));
         let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
         external.for_each(|address| writer.named(address, Right::Named));
-        for address in service.load_balancers().filter(is_led) {
-            writer.named(address, Right::Balancer);
+        for ingress in &service.status.load_balancer.ingress {
+            let Some(address) = ingress.ip.parse().ok().filter(is_led) else { continue };
+            if around.is_loopback_load_balancer(address) {
+                writer.loopback_load_balancer(address);
+            } else if ingress.ip_mode == "Proxy" {
+                continue;
+            } else {
+                writer.named(address, Right::Balancer);
+            }
             writer.guard(address);
         }
         if port.node_port != 0 {
@@ -130,6 +145,18 @@ impl Writer<'_> {
         }
         let chain = self.pick(Some(address), targets, local);
         self.lead(Some(address), &chain);
+    }
+
+    /// Traffic to a load balancer on the host's loopback, which pods cannot reach whatever its `ipMode`. Every client is in the
+    /// cluster, so it may use every endpoint and keeps its source address for NetworkPolicies.
+    fn loopback_load_balancer(&mut self, address: IpAddr) {
+        let found = self.found;
+        if !found.cluster.is_empty() {
+            self.fragment.rights.insert(address.to_string(), Right::Balancer);
+            self.note(Some(address));
+            let chain = self.pick(Some(address), &found.cluster, false);
+            self.lead(Some(address), &chain);
+        }
     }
 
     /// Traffic from outside to an address that may be somebody else's.

@@ -13,7 +13,7 @@ use kontiki_kubelet::{
     cgroups::{Hierarchies, capacity},
     configuration::Configuration,
     images::{ImageStore, Puller, providers::Providers, registries::Registries},
-    network::{addresses::PodRange, resolv_conf::ResolvConf, routes},
+    network::{addresses::PodRange, load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
     runtime::embedded,
 };
 use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
@@ -75,6 +75,9 @@ pub struct Arguments {
     /// Domain of the cluster's names
     #[arg(long, default_value = "cluster.local", env = "KONTIKI_CLUSTER_DOMAIN")]
     cluster_domain: String,
+    /// LoadBalancer addresses inside 127.0.0.0/8 to make reachable from pods, as a CIDR; `kontiki up` sets it for its nodes
+    #[arg(long, value_name = "CIDR", env = "KONTIKI_LOOPBACK_LOAD_BALANCER_CIDR")]
+    loopback_load_balancer_cidr: Option<LoopbackRange>,
     /// Port of the kubelet
     #[arg(long, default_value_t = 10250, env = "KONTIKI_PORT")]
     port: u16,
@@ -161,8 +164,13 @@ async fn serve(arguments: Arguments, flags: BTreeMap<String, String>) -> Result<
         dns_address: arguments.cluster_dns,
         cluster_domain: arguments.cluster_domain.clone(),
         upstream,
+        dns_state_file: arguments.data_dir.join("dns.json"),
+        loopback_load_balancers: arguments.loopback_load_balancer_cidr.map(LoopbackRange::cidr),
         policies,
     };
+    if let (Some(range), Some(IpAddr::V4(address))) = (arguments.loopback_load_balancer_cidr, node_ips.first()) {
+        tokio::spawn(range.route_from_node(*address));
+    }
     let own = routes::Own { name: arguments.node_name.clone(), addresses: node_ips };
     let routes = routes::run(client, own, range_sender, cancel.clone());
     tokio::spawn(kontiki_proxy::status::serve_health(HEALTH_PORT, cancel.clone()));
@@ -291,6 +299,7 @@ async fn start_runtime(
         images,
         hierarchies,
         cluster_dns: arguments.cluster_dns,
+        load_balancers: arguments.loopback_load_balancer_cidr,
         forget: forget(node_addresses.clone()),
         node_addresses,
         pod_ranges,

@@ -35,7 +35,7 @@ use crate::{
 
 mod datagrams;
 mod handover;
-mod load_balancer;
+pub(super) mod load_balancer;
 pub mod probe;
 pub mod services;
 

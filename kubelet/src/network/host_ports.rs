@@ -16,6 +16,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
+use super::load_balancers::LoopbackRange;
+
 /// Name of the table.
 const TABLE: &str = "kontiki-host-ports";
 
@@ -33,14 +35,22 @@ pub struct HostPort {
 }
 
 /// The tables for these ports, each with an address of its pod, on a node that has addresses of IPv6 or has not. Every node has
-/// the address of the cluster's DNS server, which is no port of the node. Pure.
-pub fn ruleset(ports: &[(IpAddr, HostPort)], has_v6: bool, cluster_dns: Ipv4Addr) -> String {
-    let second = if has_v6 { table("ip6", ports, "fib daddr type local ip6 daddr != ::1") } else { String::new() };
-    table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}")) + &second
+/// the address of the cluster's DNS server, which is no port of the node. Traffic to `load_balancers` is left to the service
+/// proxy. Pure.
+pub fn ruleset(
+    ports: &[(IpAddr, HostPort)],
+    has_v6: bool,
+    cluster_dns: Ipv4Addr,
+    load_balancers: Option<LoopbackRange>,
+) -> String {
+    let except = load_balancers.map(|range| format!(" ip daddr != {range}")).unwrap_or_default();
+    let second = if has_v6 { table("ip6", ports, "fib daddr type local ip6 daddr != ::1", "") } else { String::new() };
+    table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}{except}"), &except) + &second
 }
 
-/// The table of one family: a port of an address of the other one leads nowhere here.
-fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str) -> String {
+/// The table of one family: a port of an address of the other one leads nowhere here. `except` is a match that exempts
+/// loopback addresses from being dropped.
+fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) -> String {
     let is_ours = |address: &IpAddr| address.is_ipv4() == (ip == "ip");
     let ours = |(pod, port): &&(IpAddr, HostPort)| is_ours(pod) && port.address.as_ref().is_none_or(is_ours);
     let mut sorted: Vec<_> = ports.iter().filter(ours).collect();
@@ -55,9 +65,9 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str) -> String {
     // Answers to 127.0.0.1 may come in on a pod's interface (see [`allow_loopback`]), but those have the gateway's address until
     // the kernel finds whose they are: what is sent there in plain words is for what listens to the node itself alone.
     let (from_loopback, to_loopback) = if ip == "ip" {
-        ("ct status dnat ip saddr 127.0.0.0/8 masquerade", "iifname != lo ip daddr 127.0.0.0/8 drop")
+        ("ct status dnat ip saddr 127.0.0.0/8 masquerade", format!("iifname != lo ip daddr 127.0.0.0/8{except} drop"))
     } else {
-        ("", "")
+        ("", String::new())
     };
     let (mut rules, mut pods) = (String::new(), BTreeSet::new());
     for (pod, port) in sorted {
@@ -137,6 +147,7 @@ mod tests {
             &[port("tcp", None, 8080), port("udp", Some("127.0.0.1"), 53), port("tcp", Some("10.0.0.1"), 8080)],
             false,
             DNS,
+            None,
         );
         let rules: Vec<_> = text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
         assert_eq!(
@@ -149,7 +160,7 @@ mod tests {
         );
         assert!(text.contains("saddr . ip daddr { 10.244.1.2 . 10.244.1.2 } masquerade"), "{text}");
         assert_eq!(text.matches("type local ip daddr != 10.96.0.10 jump ports").count(), 2, "{text}");
-        assert_eq!(ruleset(&[], false, DNS), "table ip kontiki-host-ports\ndelete table ip kontiki-host-ports\n");
+        assert_eq!(ruleset(&[], false, DNS, None), "table ip kontiki-host-ports\ndelete table ip kontiki-host-ports\n");
     }
 
     /// A port of the node leads to the pod's address of each family.
@@ -161,7 +172,7 @@ mod tests {
     #[test]
     fn a_port_leads_to_the_pods_address_of_the_same_family() {
         let ports = [dual("tcp", None, 8080), dual("tcp", Some("fd00::1"), 81), dual("udp", Some("0.0.0.0"), 53)];
-        let text = ruleset(&ports.concat(), true, DNS);
+        let text = ruleset(&ports.concat(), true, DNS, None);
         let rules: Vec<_> = text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
         let wanted = [
             "tcp dport 8080 dnat to 10.244.1.2:80",
@@ -175,9 +186,9 @@ mod tests {
     /// In a network namespace of its own; without the program or the right to make one there is nothing to show.
     #[test]
     fn the_kernels_program_takes_the_rules() {
-        let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS);
+        let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
         assert!(of_v6.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{of_v6}");
-        let text = of_v6 + &ruleset(&[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(), true, DNS);
+        let text = of_v6 + &ruleset(&[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(), true, DNS, None);
         let started =
             Command::new("unshare").args(["--net", "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let Ok(mut child) = started else { return };
@@ -193,7 +204,7 @@ mod tests {
     fn rules_that_somebody_flushes_are_missed() {
         at_a_node(|_| {
             for flush in ["flush ruleset\n", "flush table ip kontiki-host-ports\n"] {
-                apply(&ruleset(&[port("tcp", None, 8080)], false, DNS))?;
+                apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
                 assert!(is_there()?);
                 apply(flush)?;
                 assert!(!is_there()?, "{flush}");
@@ -229,7 +240,7 @@ print(heard.recvfrom(9)[1][0], listener.accept()[1][0])"#;
     fn a_pod_with_a_port_is_reached_by_the_nodes_loopback_and_does_not_reach_it() {
         at_a_node(|pod| {
             run("ip link set lo up");
-            apply(&ruleset(&[port("tcp", None, 8080)], false, DNS))?;
+            apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
             allow_loopback("veth0123")?;
             let link = run("ip -oneline link show veth0123");
             let hardware = link.split("link/ether ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();

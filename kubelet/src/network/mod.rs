@@ -9,6 +9,7 @@ pub mod addresses;
 pub mod forwarding;
 pub mod held;
 pub mod host_ports;
+pub mod load_balancers;
 pub mod namespace;
 pub mod pod;
 pub mod resolv_conf;

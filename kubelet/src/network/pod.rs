@@ -10,7 +10,10 @@ use std::{
 use anyhow::{Context, Result};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder, packet_route::route::RouteScope};
 
-use super::namespace::{add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up, with_netlink};
+use super::{
+    load_balancers::LoopbackRange,
+    namespace::{add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up, with_netlink},
+};
 
 /// The gateway of every pod, for each family: each host interface owns it, and nobody else sees it.
 const GATEWAYS: (Ipv4Addr, Ipv6Addr) = (Ipv4Addr::new(169, 254, 1, 1), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
@@ -28,6 +31,8 @@ pub struct Connection {
     pub addresses: Vec<IpAddr>,
     /// Addresses of the node, from which the node itself speaks to the pod.
     pub node_addresses: Vec<IpAddr>,
+    /// Loopback addresses that the pod sends to the node.
+    pub load_balancers: Option<LoopbackRange>,
 }
 
 /// The gateway for an address of a pod.
@@ -64,10 +69,16 @@ pub fn connect(connection: Connection) -> Result<()> {
             add_address(&handle, index, *address, whole(*address)).await?;
         }
         set_up(&handle, INTERFACE).await?;
-        for gateway in connection.addresses.into_iter().map(gateway) {
+        for gateway in connection.addresses.iter().copied().map(gateway) {
             let route = on_link(gateway, index)?.build();
             handle.route().add(route).replace().execute().await.context("route to the gateway")?;
             set_default_route(&handle, index, gateway).await?;
+        }
+        // The pod is usable without this route, which needs a writable /proc/sys.
+        if let Some(range) = connection.load_balancers.filter(|_| connection.addresses.iter().any(IpAddr::is_ipv4))
+            && let Err(error) = range.route_from_pod(&handle, INTERFACE, GATEWAYS.0).await
+        {
+            tracing::warn!(error = format!("{error:#}"), "a pod cannot reach LoadBalancer addresses");
         }
         Ok(())
     })
@@ -182,6 +193,7 @@ pub(super) mod tests {
                 namespace: format!("/proc/{}/ns/net", pod.id()).into(),
                 addresses: vec!["10.244.1.2".parse()?],
                 node_addresses: vec!["10.0.0.1".parse()?],
+                load_balancers: None,
             })?;
             let seen = look(pod.id());
             pod.kill()?;

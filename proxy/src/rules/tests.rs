@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    base::base,
+    base::{base, refuse_unassigned},
     index::tests::{index, key},
     ruleset::{Element, State},
 };
@@ -23,6 +23,7 @@ fn around() -> Surroundings {
         node_addresses,
         pod_cidr: "10.244.0.0/16".into(),
         dns_address: "10.96.0.10".parse().unwrap(),
+        loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
     }
 }
 
@@ -308,4 +309,26 @@ fn connections_arrive_where_they_should() {
     }
     let kept = of("10.96.0.9:80:20");
     assert!(["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()), "one client, one endpoint: {kept}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn loopback_load_balancers_answer_over_tcp_and_udp_or_refuse() {
+    let ports = json!([{"name": "http", "protocol": "TCP", "port": 80}, {"name": "talk", "protocol": "UDP", "port": 80}]);
+    let ingress = ["127.25.43.1", "127.25.44.1"].map(|address| json!({"ip": address, "ipMode": "Proxy"}));
+    let service = json!({"ports": ports, "externalTrafficPolicy": "Local", "status": {"loadBalancer": {"ingress": ingress}}});
+    let mut state = State::new("ip kontiki");
+    state.change(vec![(key("web"), fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])))]);
+    let refusal = refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
+    let script = state.whole(&(base(Family::V4, "10.244.0.0/16") + &refusal));
+    // The address that refused connections are translated to has a listener on port 8080.
+    let expected = [
+        "127.25.43.1:80:1 10.244.0.3",
+        "127.25.43.1:80:1:udp 10.244.0.3",
+        "127.25.43.1:8080:1 refused",
+        "127.25.43.2:8080:1:udp refused",
+        "127.25.44.1:80:1 refused",
+    ];
+    let requests = expected.map(|line| line.split(' ').next().unwrap()).join(" ");
+    assert_eq!(in_a_kernel(&script, &format!("{SERVERS} serve {requests}")).lines().collect::<Vec<_>>(), expected);
 }

@@ -18,6 +18,11 @@ pub struct Range {
 }
 
 impl Range {
+    /// The range in CIDR notation, as the nodes need it to route these addresses from pods.
+    pub fn cidr(self) -> String {
+        format!("{}/24", self.address(0))
+    }
+
     fn address(self, last: u8) -> Ipv4Addr {
         let [high, low] = self.api_port.to_be_bytes();
         Ipv4Addr::new(127, high, low, last)

@@ -175,7 +175,7 @@ pub async fn follow(client: Client, range: Range, entrances: watch::Sender<Entra
 
 /// Writes where a Service is reached from outside.
 async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) -> Result<(), Error> {
-    // Within the cluster the address is everybody's own: the nodes' proxies leave it alone.
+    // The forwarder proxies to node ports, so packets from the host never arrive with this destination.
     let ingress: Vec<Value> = address.iter().map(|address| json!({ "ip": address, "ipMode": "Proxy" })).collect();
     let patch = Patch::Merge(json!({ "status": { "loadBalancer": { "ingress": ingress } } }));
     match client.patch::<Value>(SERVICES, &key.namespace, &key.name, Some("status"), patch).await {

@@ -1,0 +1,108 @@
+//! Routes for LoadBalancer addresses in 127.0.0.0/8, as a local cluster assigns them.
+//!
+//! Without a route such an address is the sender's own loopback. These routes deliver the packets to the service proxy, whose
+//! DNAT runs before the node's routing decision. The node's interfaces therefore need no `route_localnet`, and the node's
+//! loopback stays closed to pods.
+
+use std::{
+    fmt, fs,
+    net::{IpAddr, Ipv4Addr},
+    str::FromStr,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use kontiki_api::cidr::Cidr;
+use rtnetlink::{
+    Handle, RouteMessageBuilder,
+    packet_route::route::{RouteScope, RouteType},
+};
+
+use super::namespace::{index_of, with_netlink};
+
+/// The routing table that holds the route for 127.0.0.0/8. The kernel consults it first, so a longer prefix must be here too.
+const LOCAL_TABLE: u32 = 255;
+/// How often the node's route is set again. The kernel deletes it together with the node's address.
+const RESYNC_PERIOD: Duration = Duration::from_secs(30);
+
+/// A range inside 127.0.0.0/8 that leaves out 127.0.0.0/24, where localhost and local resolvers listen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoopbackRange {
+    cidr: Cidr,
+    network: Ipv4Addr,
+}
+
+impl FromStr for LoopbackRange {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let cidr = Cidr::parse(text).ok_or("expected a CIDR such as 127.25.43.0/24")?;
+        match cidr.network() {
+            IpAddr::V4(network) if network.is_loopback() && network.octets()[1..3] != [0, 0] => Ok(Self { cidr, network }),
+            _ => Err("the range must be inside 127.0.0.0/8 and outside 127.0.0.0/24".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for LoopbackRange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cidr.fmt(formatter)
+    }
+}
+
+impl LoopbackRange {
+    /// The range as a plain CIDR.
+    #[must_use]
+    pub fn cidr(self) -> Cidr {
+        self.cidr
+    }
+
+    fn route(self, interface: u32) -> RouteMessageBuilder<Ipv4Addr> {
+        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(self.network, self.cidr.prefix());
+        route.output_interface(interface).table_id(LOCAL_TABLE)
+    }
+
+    /// Routes the range to a pod's gateway. The calling thread and `handle` must be in the pod's network namespace.
+    pub(super) async fn route_from_pod(self, handle: &Handle, interface: &str, gateway: Ipv4Addr) -> Result<()> {
+        let sysctl = format!("/proc/sys/net/ipv4/conf/{interface}/route_localnet");
+        fs::write(&sysctl, "1").with_context(|| format!("write {sysctl}"))?;
+        let route = self.route(index_of(handle, interface).await?).gateway(gateway).build();
+        handle.route().add(route).replace().execute().await.with_context(|| format!("add the route to {self}"))
+    }
+
+    /// Makes the node and its `hostNetwork` pods send to the range from the node's address. The default source, 127.0.0.1,
+    /// could not leave the loopback interface after DNAT. Never returns.
+    pub async fn route_from_node(self, node_address: Ipv4Addr) {
+        let mut last_error = None;
+        loop {
+            let set = move || {
+                with_netlink(async move |handle| {
+                    let route = self.route(index_of(&handle, "lo").await?).pref_source(node_address);
+                    let route = route.kind(RouteType::Local).scope(RouteScope::Host).build();
+                    Ok(handle.route().add(route).replace().execute().await?)
+                })
+            };
+            let error = tokio::task::spawn_blocking(set).await.ok().and_then(Result::err).map(|error| format!("{error:#}"));
+            if error.is_some() && error != last_error {
+                tracing::warn!(range = %self, error, "cannot route LoadBalancer addresses from the node; retrying");
+            }
+            last_error = error;
+            tokio::time::sleep(RESYNC_PERIOD).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_range_is_loopback_but_never_localhost() {
+        for text in ["127.25.43.0/24", "127.0.80.0/24", "127.128.0.0/9"] {
+            assert_eq!(text.parse::<LoopbackRange>().unwrap().to_string(), text);
+        }
+        for text in ["", "127.25.43.0", "127.0.0.0/8", "127.0.0.53/32", "127.0.1.0/23", "127.1.0.0/7", "10.0.0.0/24", "::1/128"] {
+            assert!(text.parse::<LoopbackRange>().is_err(), "{text}");
+        }
+    }
+}
