@@ -81,6 +81,8 @@ pub struct Options {
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
     /// Address of the cluster's DNS server, which every node has.
     pub cluster_dns: Ipv4Addr,
+    /// LoadBalancer addresses in 127.0.0.0/8, which pods send to the node.
+    pub load_balancers: Option<crate::network::load_balancers::LoopbackRange>,
     /// Makes the kernel forget the ways of datagrams.
     pub forget: Forget,
 }

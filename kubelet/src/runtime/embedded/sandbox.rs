@@ -118,6 +118,7 @@ impl Embedded {
             namespace: format!("/proc/{}/ns/net", record.shim_pid).into(),
             addresses: record.addresses().collect(),
             node_addresses: self.shared.options.node_addresses.clone(),
+            load_balancers: self.shared.options.load_balancers,
         });
         let whole = record.clone();
         blocking("set up the pod network", move || {
@@ -145,7 +146,7 @@ impl Embedded {
             let _turn = runtime.shared.host_ports.lock();
             let (ports, options) = (runtime.shared.state.host_ports(), &runtime.shared.options);
             let has_v6 = options.node_addresses.iter().any(IpAddr::is_ipv6);
-            host_ports::apply(&host_ports::ruleset(&ports, has_v6, options.cluster_dns))?;
+            host_ports::apply(&host_ports::ruleset(&ports, has_v6, options.cluster_dns, options.load_balancers))?;
             // Not before the rules are there that keep the pod from the node's loopback.
             if let Some(interface) = interface {
                 host_ports::allow_loopback(&interface)?;
