@@ -288,6 +288,7 @@ fn agent_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
         "cluster-dns": CLUSTER_DNS,
         "cluster-cidr": shape.pod_cidrs(),
         "cluster-domain": CLUSTER_DOMAIN,
+        "loopback-load-balancer-cidr": super::forwarder::load_balancer::Range { api_port: shape.port }.cidr(),
         "port": KUBELET_PORT,
         "resolv-conf": etc.join("resolv.conf"),
         "kubelet-config": paths.kubelet_config(&node.name),
