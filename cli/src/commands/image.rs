@@ -1,10 +1,15 @@
 //! `kontiki image`: images on the nodes of a local cluster, or of this machine.
 
-use std::{fs::File, path::PathBuf, sync::Arc};
+use std::{
+    io::{self, IsTerminal, Write},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context, Result};
-use kontiki_deploy::local::{paths::Paths, provision};
-use kontiki_kubelet::images::{ImageStore, import};
+use anyhow::{Context, Result, ensure};
+use kontiki_deploy::local::{images, paths::Paths, provision};
+use kontiki_kubelet::images::{ImageStore, Import, Progress, Source};
 
 use super::agent::image_folder;
 
@@ -17,41 +22,85 @@ pub struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Import the images of a docker archive or an OCI layout, packed as one tar file
+    /// Import the images of a Docker archive or an OCI layout
     Import {
-        /// The file
+        /// A tar file (uncompressed, gzip, zstd, xz or bzip2), a directory, or - for standard input
         file: PathBuf,
-        /// Name of the local cluster all of whose nodes get them
+        /// Name of the local cluster whose nodes receive the images
         #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
         name: String,
-        /// Folder of this machine's agent, instead of a local cluster
+        /// Data directory of this machine's agent, instead of a local cluster
         #[arg(long)]
         data_dir: Option<PathBuf>,
+        /// Additional name for the image, such as app:1; the archive must contain one image
+        #[arg(long)]
+        tag: Option<String>,
     },
 }
 
 /// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<()> {
-    match arguments.command {
-        Command::Import { file, name, data_dir } => {
-            let folders = match data_dir {
-                Some(folder) => vec![folder],
-                None => {
-                    let paths = Paths::new(&name)?;
-                    let shape = provision::read_shape(&paths)?;
-                    shape.nodes().iter().map(|node| paths.node(&node.name).join("agent")).collect()
-                }
-            };
-            let open = |folder: &PathBuf| ImageStore::open(&image_folder(folder)).map(Arc::new);
-            let stores: Vec<_> = folders.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
-            let archive = File::open(&file).with_context(|| format!("open {}", file.display()))?;
-            let images = import(&stores, archive).with_context(|| format!("import {}", file.display()))?;
-            for folder in &folders {
-                for image in &images {
-                    println!("{}: {}", folder.display(), image.tags.first().unwrap_or(&image.id));
-                }
+    let Command::Import { file, name, data_dir, tag } = arguments.command;
+    let is_stdin = file == Path::new("-");
+    ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
+    let directories = match data_dir {
+        Some(directory) => vec![image_folder(&directory)],
+        None => {
+            let paths = Paths::new(&name)?;
+            images::stores(&paths, &provision::read_shape(&paths)?)
+        }
+    };
+    let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
+    let stores: Vec<_> = directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
+    let mut stdin = io::stdin();
+    let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(&file) };
+    let meter = Meter::new();
+    let imported = Import { stores: &stores, tag: tag.as_deref(), progress: &|progress| meter.show(progress) }.run(source);
+    meter.clear();
+    let imported = imported
+        .with_context(|| if is_stdin { "import standard input".to_owned() } else { format!("import {}", file.display()) })?;
+    for directory in &directories {
+        for image in &imported.images {
+            let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags[..] };
+            for name in names {
+                println!("{}: {name}", directory.parent().unwrap_or(directory).display());
             }
-            Ok(())
+        }
+    }
+    for warning in &imported.warnings {
+        eprintln!("warning: {warning}");
+    }
+    Ok(())
+}
+
+/// Reports progress on standard error: one updated line on a terminal, a line every few seconds elsewhere.
+struct Meter {
+    is_terminal: bool,
+    last: Mutex<Instant>,
+}
+
+impl Meter {
+    fn new() -> Self {
+        Self { is_terminal: io::stderr().is_terminal(), last: Mutex::new(Instant::now()) }
+    }
+
+    fn show(&self, progress: Progress) {
+        let period = Duration::from_millis(if self.is_terminal { 200 } else { 3000 });
+        let Some(mut last) = self.last.try_lock().ok().filter(|last| last.elapsed() >= period) else { return };
+        *last = Instant::now();
+        let (step, done, total) = match progress {
+            Progress::Reading { done, total } => ("reading the archive", done, total),
+            Progress::Unpacking { done, total } => ("unpacking layers", done, Some(total)),
+        };
+        let total = total.map(|total| format!(" of {}", total.div_ceil(1_000_000))).unwrap_or_default();
+        let end = if self.is_terminal { "\x1b[K\r" } else { "\n" };
+        // A closed standard error must not fail the import.
+        let _ = write!(io::stderr(), "{step}: {}{total} MB{end}", done.div_ceil(1_000_000));
+    }
+
+    fn clear(&self) {
+        if self.is_terminal {
+            eprint!("\x1b[K");
         }
     }
 }

@@ -20,6 +20,7 @@ pub mod down;
 pub mod egress;
 pub mod forwarder;
 mod grace;
+pub mod images;
 pub mod launch;
 pub mod link;
 pub mod list;

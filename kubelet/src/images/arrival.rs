@@ -1,104 +1,94 @@
-//! An image on its way. Its layers lie in the [`Workshop`](super::workshop::Workshop) until all are there; then they get to their
-//! places, and the image its record.
+//! An image being pulled or imported: a lease on its layers, which ends with the image's record.
 //!
-//! Invariants: a layer in its place is whole, and was on the disk before it came there, so that neither an end nor a power cut leaves
-//! part of one. It goes with the last image that has it, and never otherwise: containers use layers of images alone.
+//! Invariant: a record is written only after all of its layers are on disk.
 
-use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Read},
+    path::Path,
+    sync::Arc,
+};
 
 use tokio::runtime::Handle;
 
-use super::{ImageRecord, ImageStore, fit, layer::Unpacked, packed, workshop::if_there};
+use super::{
+    ImageRecord, ImageStore, fit,
+    layer::Unpacked,
+    pool::{Lease, Pool},
+    tree::at,
+};
 
-/// An image on its way. What came of it goes with this, unless another image has or needs it.
+/// An image being added. On drop, its layers are deleted unless an image or another arrival uses them.
 pub struct Arrival {
     store: Arc<ImageStore>,
-    /// Digests of its layers without compression, lowest first.
+    /// Digests of the uncompressed layers, lowest first.
     layers: Vec<String>,
+    /// A failure to take the lease is reported by the first operation that needs it.
+    lease: io::Result<Lease>,
 }
 
 impl Arrival {
-    /// Those of its layers that are there stay from now on, whatever image is removed.
+    /// Protects `layers` from garbage collection, including those that already exist.
     pub fn new(store: &Arc<ImageStore>, layers: Vec<String>) -> Self {
-        store.need(&layers);
-        Self { store: Arc::clone(store), layers }
+        let lease = store.pool().and_then(|pool| pool.lease(&layers));
+        Self { store: Arc::clone(store), layers, lease }
     }
 
-    /// Whether a layer is there, be it of this image or of another one.
+    fn pool(&self) -> io::Result<&Pool> {
+        self.lease.as_ref().map(Lease::pool).map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+
+    /// Whether a layer is already unpacked, for any image of any store in the pool.
     pub fn has(&self, layer: &str) -> bool {
-        Unpacked::of(&self.store.find_layer(layer)).is_some()
+        self.pool().is_ok_and(|pool| pool.has(layer))
     }
 
-    /// Takes a layer from a file.
+    /// Unpacks a layer from a file. May be called for several layers concurrently.
     ///
     /// # Errors
-    /// The file cannot be unpacked, or is another layer.
+    /// The file cannot be unpacked, or has another digest.
     pub fn unpack(&self, layer: &str, packed: &Path) -> io::Result<()> {
-        self.take(layer, packed, Some(layer))
+        self.unpack_stream(layer, File::open(packed).map_err(at(packed))?)
     }
 
-    /// The same from a file of this process that was found to be that layer: its digest is most of the work.
-    pub fn unpack_again(&self, layer: &str, packed: &Path) -> io::Result<()> {
-        self.take(layer, packed, None)
+    /// Like [`Self::unpack`], from a stream.
+    pub fn unpack_stream(&self, layer: &str, packed: impl Read) -> io::Result<()> {
+        self.pool()?.unpack(layer, packed).map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))
     }
 
-    fn take(&self, layer: &str, packed: &Path, digest: Option<&str>) -> io::Result<()> {
-        let [unpacked, known] = [(); 2].map(|()| self.store.workshop().place());
-        let place = self.store.unplaced(layer);
-        packed::unpack(packed, digest, &unpacked)?.write(&known)?;
-        // In one step and before the layer: another image may look for both at any time.
-        fs::rename(&*known, Unpacked::file(&place))?;
-        match fs::rename(&*unpacked, &place) {
-            // Another image with the same layer was faster.
-            Err(_) if place.is_dir() => Ok(()),
-            other => other,
-        }
-    }
-
-    /// Makes it an image of the node, once all its layers are there. Its size and layers are found out.
+    /// Records the image, once all its layers are unpacked. Fills in its size and layers.
     pub fn finish(&self, image: ImageRecord) -> io::Result<Arc<ImageRecord>> {
-        let _alone = self.store.alone()?;
-        if let Some(known) = self.store.name(&image)? {
+        if let Some(known) = self.store.alone().and_then(|_alone| self.store.name(&image))? {
             return Ok(known);
         }
-        let places = fit::places(&self.store, &self.layers)?;
-        // Whoever finds a layer in its place after a power cut must find all of it.
-        nix::unistd::syncfs(fs::File::open(self.store.root())?)?;
-        for name in self.layers.iter().chain(&places) {
-            self.place(name)?;
-        }
-        fs::File::open(self.store.root().join("layers"))?.sync_all()?;
+        let pool = self.pool()?;
+        let places = fit::places(pool, &self.layers)?;
+        pool.sync()?;
         let distinct: BTreeSet<&String> = self.layers.iter().collect();
-        let known = distinct.into_iter().filter_map(|layer| Unpacked::of(&self.store.layer(layer)));
-        self.store.insert(ImageRecord { size: known.map(|layer| layer.size).sum(), layers: highest(&places), ..image })
-    }
-
-    fn place(&self, name: &str) -> io::Result<()> {
-        let (here, place) = (self.store.unplaced(name), self.store.layer(name));
-        if place.is_dir() {
-            return Ok(());
+        let size = distinct.into_iter().filter_map(|layer| Unpacked::of(&pool.layer(layer))).map(|layer| layer.size).sum();
+        let _alone = self.store.alone()?;
+        match self.store.name(&image)? {
+            Some(known) => Ok(known),
+            None => self.store.insert(ImageRecord { size, layers: highest(&places), ..image }),
         }
-        if_there(fs::rename(Unpacked::file(&here), Unpacked::file(&place)))?;
-        let lost = |error: io::Error| io::Error::new(error.kind(), format!("its layer {name} was removed meanwhile: {error}"));
-        fs::rename(&here, &place).map_err(lost)?;
-        // In case that there will be no record.
-        self.store.leave(name);
-        Ok(())
     }
 }
 
 impl Drop for Arrival {
     fn drop(&mut self) {
-        let (store, layers) = (Arc::clone(&self.store), std::mem::take(&mut self.layers));
-        let let_go = move || {
-            if let Err(error) = store.let_go(&layers) {
-                tracing::warn!(%error, "layers that no image has stay until the next start");
+        let Ok(lease) = std::mem::replace(&mut self.lease, Err(io::ErrorKind::NotFound.into())) else { return };
+        let store = Arc::clone(&self.store);
+        let release = move || {
+            drop(lease);
+            if let Err(error) = store.collect_layers() {
+                tracing::warn!(%error, "cannot delete unused layers");
             }
         };
-        // Gigabytes take their time, and pulls are given up on threads that others need.
+        // Deleting gigabytes must not block an async worker thread.
         match Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(let_go)),
-            Err(_) => let_go(),
+            Ok(runtime) => drop(runtime.spawn_blocking(release)),
+            Err(_) => release(),
         }
     }
 }
@@ -112,7 +102,7 @@ fn highest(layers: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::path::PathBuf;
+    use std::{fs, path::PathBuf};
 
     use super::{
         super::testing::{archive, digest},
@@ -163,7 +153,6 @@ mod tests {
         assert!(arrival.unpack(&second.0, &first.1).is_err(), "it is not what the configuration says");
         assert!(arrival.has(&first.0) && !arrival.has(&second.0));
         assert!(arrival.finish(record("i")).is_err() && node.store.list().is_empty());
-        // As one sees it that starts when this process is gone: the layer may lack files.
         let later = Arc::new(ImageStore::open(node.store.root()).unwrap());
         let again = Arrival::new(&later, vec![second.0.clone()]);
         assert!(!again.has(&second.0));

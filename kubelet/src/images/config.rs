@@ -19,16 +19,19 @@ pub struct ImageConfig {
     pub user: String,
     /// Signal that ends a container, such as `SIGQUIT`.
     pub stop_signal: String,
+    /// Paths declared with `VOLUME`.
+    #[serde(default)]
+    pub volumes: Vec<String>,
 }
 
 impl ImageConfig {
     /// Reads the `config` part of a configuration.
     pub fn parse(bytes: &[u8]) -> Result<Self, serde_json::Error> {
         let value: Value = serde_json::from_slice(bytes)?;
-        let config = &value["config"];
-        let text = |name: &str| config[name].as_str().unwrap_or_default().to_owned();
+        let config = field(&value, "config");
+        let text = |name: &str| field(config, name).as_str().unwrap_or_default().to_owned();
         let list = |name: &str| -> Vec<String> {
-            config[name].as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
+            field(config, name).as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
         };
         Ok(Self {
             env: list("Env"),
@@ -37,8 +40,15 @@ impl ImageConfig {
             working_dir: text("WorkingDir"),
             user: text("User"),
             stop_signal: text("StopSignal"),
+            volumes: field(config, "Volumes").as_object().into_iter().flatten().map(|(path, _)| path.clone()).collect(),
         })
     }
+}
+
+/// A field of an object, or null. Keys match case-insensitively, as in Go.
+pub fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let any_case = || object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value);
+    object.get(name).or_else(any_case).unwrap_or(&Value::Null)
 }
 
 /// Digests of an image's layers as they are without compression, lowest first. With them the digest of a configuration stands for
@@ -48,7 +58,7 @@ impl ImageConfig {
 /// There is one for each of `wanted` layers, or the configuration belongs to something else than an image.
 pub fn layers(bytes: &[u8], wanted: usize) -> Result<Vec<String>, String> {
     let value: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    let listed: Vec<String> = serde_json::from_value(value["rootfs"]["diff_ids"].clone()).unwrap_or_default();
+    let listed: Vec<String> = serde_json::from_value(field(field(&value, "rootfs"), "diff_ids").clone()).unwrap_or_default();
     if listed.len() != wanted {
         return Err(format!("it has {wanted} layers, and its configuration lists {}", listed.len()));
     }
@@ -73,6 +83,9 @@ mod tests {
         let config = ImageConfig::parse(text).unwrap();
         assert_eq!((config.env.len(), config.cmd.len(), config.entrypoint.len()), (1, 1, 0));
         assert_eq!((config.user.as_str(), config.stop_signal.as_str()), ("nginx", "SIGQUIT"));
+        let config = ImageConfig::parse(br#"{"Config":{"cmd":["x"],"Volumes":{"/data":{}},"Env":null}}"#).unwrap();
+        assert_eq!((config.cmd, config.volumes), (vec!["x".to_owned()], vec!["/data".to_owned()]));
+        assert_eq!(ImageConfig::parse(br#"{"config":null}"#).unwrap(), ImageConfig::default());
     }
 
     #[test]

@@ -1,52 +1,64 @@
-//! Fits layers to those below them, where a file's folder is not in the layer itself.
+//! Adapts a layer whose meaning depends on the layers below it.
 //!
-//! Most builders write down each folder on the way to a file. Some don't, and mean the folder that is there: on Debian `bin/tool` is
-//! a file in `usr/bin`, and `tmp/file` leaves `/tmp` open to everybody. Each layer is unpacked by itself, and overlayfs would show
-//! the folder that was made for the file. Such a layer gets a second place, with the same files where they belong.
-//! Invariant: whoever makes an image says where its links lead, and the kubelet is root. None is followed on the node.
+//! Each layer is unpacked on its own. A parent directory without an entry stands for the lower layers' directory: on Debian
+//! `bin/tool` belongs in `usr/bin`, and `tmp/file` leaves `/tmp` world-writable. A hard link may name a lower layer's file. Such
+//! a layer gets a variant: a second directory with hard links to the same files, in the right places.
+//! Invariant: no symbolic link of an image is followed on the node.
 
 use std::{
     collections::BTreeSet,
     fs, io,
-    os::unix::fs::{FileTypeExt, MetadataExt, chown},
-    path::{Component, Path, PathBuf},
+    os::unix::fs::{MetadataExt, chown},
+    path::{Path, PathBuf},
 };
 
 use sha2::{Digest, Sha256};
 
 use super::{
-    ImageStore,
     layer::{Unpacked, inside},
+    pool::Pool,
+    tree::{self, Files, at, invalid},
 };
 
-/// Stands between a layer's digest and the name of what was changed of it.
+/// Separates a layer's digest from the identifier of its variant.
 const CHANGED: char = '+';
-/// Links that are followed on one way, as many as the kernel follows.
-const LINKS_MAX: usize = 40;
 
-/// The layer of which this is a place.
-pub fn origin(place: &str) -> &str {
-    place.split_once(CHANGED).map_or(place, |(digest, _)| digest)
+/// The layer that `name` is a variant of, or `name` itself.
+pub fn origin(name: &str) -> &str {
+    name.split_once(CHANGED).map_or(name, |(digest, _)| digest)
 }
 
-/// Names of the places at which layers, lowest first, fit on one another: their digests, for nearly all. For who is alone in the
-/// store.
-pub fn places(store: &ImageStore, digests: &[String]) -> io::Result<Vec<String>> {
+/// Returns the names of the directories to stack for an image's layers, lowest first, and creates the variants among them. The
+/// caller holds a lease on the layers.
+pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
     let (mut names, mut below) = (Vec::new(), Vec::new());
     for digest in digests {
-        let layer = store.find_layer(digest);
-        let changes = changes(&below, &Unpacked::of(&layer).unwrap_or_default().implied)?;
+        let layer = pool.layer(digest);
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()));
+        let unpacked = Unpacked::of(&layer).ok_or_else(missing)?;
+        let changes = Changes { links: link_sources(&below, &unpacked.links)?, ..changes(&below, &unpacked.implied)? };
         let name = if changes.is_empty() { digest.clone() } else { format!("{digest}{CHANGED}{}", changes.name()) };
-        let place = store.find_layer(&name);
-        if !place.is_dir() {
-            let unfinished = store.workshop().place();
-            changes.make(&layer, &unfinished)?;
-            fs::rename(&*unfinished, &place)?;
+        if !pool.layer(&name).is_dir() {
+            let staged = pool.workshop().place();
+            changes.make(&layer, &staged).map_err(at(&layer))?;
+            pool.publish(&name, &staged)?;
         }
-        below.push(place);
+        below.push(pool.layer(&name));
         names.push(name);
     }
     Ok(names)
+}
+
+/// Replaces the target of each hard link with the lower layer's file on the node.
+fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let source = |(path, target): &(PathBuf, PathBuf)| {
+        let parent = find(below, target.parent().unwrap_or(target))?.path;
+        match look(below, &parent.join(target.file_name().unwrap_or_default())) {
+            Some((file, metadata)) if !metadata.is_dir() => Ok((path.clone(), file)),
+            _ => Err(invalid(format!("{} is a hard link to {}, which no layer contains", path.display(), target.display()))),
+        }
+    };
+    links.iter().map(source).collect()
 }
 
 /// A folder that a layer does not have itself, as the layers below have it.
@@ -58,49 +70,34 @@ struct Found {
     folder: Option<PathBuf>,
 }
 
-/// What there is at a path, in the highest layer that has it; a deletion hides those below.
+/// The file that overlayfs would show at `path`, whose parents are not symbolic links.
 fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
-    let found = below.iter().rev().find_map(|layer| {
-        inside(layer, path.parent().unwrap_or(path)).ok()?;
-        let whole = layer.join(path);
-        let metadata = whole.symlink_metadata().ok()?;
-        Some((whole, metadata))
-    });
-    found.filter(|(_, metadata)| !metadata.file_type().is_char_device())
-}
-
-/// Follows a path through layers, lowest first, without leaving their root.
-fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
-    let mut left: Vec<PathBuf> = parts(path).rev().collect();
-    let (mut whole, mut links) = (PathBuf::new(), 0);
-    while let Some(part) = left.pop() {
-        if part == Path::new("..") {
-            whole.pop();
-            continue;
-        }
-        let next = whole.join(part);
-        match look(below, &next) {
-            Some((at, metadata)) if metadata.is_symlink() => {
-                links += 1;
-                if links > LINKS_MAX {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is a circle of links", path.display())));
-                }
-                let to = fs::read_link(at)?;
-                if to.is_absolute() {
-                    whole = PathBuf::new();
-                }
-                left.extend(parts(&to).rev());
+    for layer in below.iter().rev() {
+        let (mut file, mut is_opaque) = (layer.clone(), false);
+        let mut names = path.iter().peekable();
+        while let Some(name) = names.next() {
+            file.push(name);
+            let Ok(metadata) = file.symlink_metadata() else { break };
+            if names.peek().is_none() {
+                return (!tree::is_whiteout(&metadata)).then_some((file, metadata));
             }
-            _ => whole = next,
+            if !metadata.is_dir() {
+                return None;
+            }
+            is_opaque |= xattr::get(&file, tree::OPAQUE_XATTR).is_ok_and(|value| value.is_some());
+        }
+        if is_opaque {
+            return None;
         }
     }
-    let folder = look(below, &whole).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
-    Ok(Found { path: whole, folder })
+    None
 }
 
-fn parts(path: &Path) -> impl DoubleEndedIterator<Item = PathBuf> {
-    let is_step = |part: &Component<'_>| matches!(part, Component::Normal(_) | Component::ParentDir);
-    path.components().filter(is_step).map(|part| PathBuf::from(part.as_os_str()))
+/// Resolves a path in a stack of layers, lowest first.
+fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
+    let path = tree::resolve_with(path, |prefix| fs::read_link(look(below, prefix)?.0).ok())?;
+    let folder = look(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
+    Ok(Found { path, folder })
 }
 
 /// What has to change about a layer. Empty for nearly all.
@@ -110,13 +107,19 @@ struct Changes {
     moved: Vec<(PathBuf, PathBuf)>,
     /// Folders that are to be like others, which lie on the node: owner, group and mode.
     alike: Vec<(PathBuf, (u32, u32, u32))>,
+    /// Hard links to create, each with a lower layer's file on the node.
+    links: Vec<(PathBuf, PathBuf)>,
 }
 
 /// Looks for what has to change about a layer that lacks the folders `implied`, so that it fits on layers, lowest first.
 fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
     let mut changes = Changes::default();
     let mut folders = BTreeSet::new();
-    for folder in implied {
+    let is_implied: BTreeSet<&Path> = implied.iter().map(PathBuf::as_path).collect();
+    let replaces_link =
+        |parent: &Path| !is_implied.contains(parent) && look(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
+    // A directory with an entry of its own replaces a lower layer's symbolic link.
+    for folder in implied.iter().filter(|folder| !folder.ancestors().any(replaces_link)) {
         let found = find(below, folder)?;
         folders.extend(found.path.ancestors().map(Path::to_owned));
         if found.path != *folder {
@@ -138,7 +141,7 @@ fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
 impl Changes {
     /// Whether the layer is right as it is.
     fn is_empty(&self) -> bool {
-        self.moved.is_empty() && self.alike.is_empty()
+        self.moved.is_empty() && self.alike.is_empty() && self.links.is_empty()
     }
 
     /// Letters that say which changes these are.
@@ -148,7 +151,10 @@ impl Changes {
 
     /// Makes the changed layer at `target`, which shares the files of the one at `layer`.
     fn make(&self, layer: &Path, target: &Path) -> io::Result<()> {
-        share(layer, target)?;
+        tree::duplicate(layer, target, Files::Link)?;
+        for (path, source) in &self.links {
+            fs::hard_link(source, inside(target, path)?).map_err(at(path))?;
+        }
         // Looked at each time anew: links are among what is moved.
         let own = |folder: &Path| inside(target, folder).ok().filter(|folder| folder.is_dir());
         for (from, to) in &self.moved {
@@ -164,28 +170,6 @@ impl Changes {
         }
         Ok(())
     }
-}
-
-/// The same folders with the same files.
-fn share(from: &Path, to: &Path) -> io::Result<()> {
-    let metadata = fs::metadata(from)?;
-    fs::create_dir(to)?;
-    chown(to, Some(metadata.uid()), Some(metadata.gid()))?;
-    for name in xattr::list(from)? {
-        if let Some(value) = xattr::get(from, &name)? {
-            xattr::set(to, &name, &value)?;
-        }
-    }
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let there = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            share(&entry.path(), &there)?;
-        } else {
-            fs::hard_link(entry.path(), there)?;
-        }
-    }
-    fs::set_permissions(to, metadata.permissions())
 }
 
 /// Moves what is in a folder into another one, and takes the first away.

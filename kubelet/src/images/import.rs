@@ -1,240 +1,243 @@
-//! Images from a file: an OCI layout, or what `docker save` writes, as one tar archive.
-//!
-//! In: the archive. Out: records in the stores of some nodes, under the names that the archive gives.
+//! Imports the images of an archive into the stores of one or more nodes.
 
 use std::{
-    collections::BTreeSet,
-    fs,
-    io::{self, Read},
+    fs::File,
+    io::{self, Read, Write},
     panic::resume_unwind,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     thread,
 };
 
-use serde_json::Value;
-use sha2::{Digest, Sha256};
+use parking_lot::Mutex;
 
-use super::{ImageConfig, ImageRecord, ImageStore, arrival::Arrival, config, name};
+use super::{
+    ImageConfig, ImageRecord, ImageStore,
+    archive::{Archive, is_tar_header, missing},
+    arrival::Arrival,
+    layout::{self, Image, Layer, Platform},
+    name, packed,
+    tree::{at, invalid},
+};
 
-/// Entries that an archive may have.
-const ENTRIES_MAX: usize = 100_000;
+/// Layers unpacked concurrently.
+const UNPACK_THREADS: usize = 4;
 
-/// Imports every image of an archive into each store; returns them, as the first store has them. The archive is read once, and each
-/// layer's digest is taken once.
-///
-/// # Errors
-/// The archive is of neither kind or has a layer that is not what its image says, or a store cannot be written.
-pub fn import(stores: &[Arc<ImageStore>], archive: impl Read) -> io::Result<Vec<Arc<ImageRecord>>> {
-    let Some((first, others)) = stores.split_first() else { return Ok(Vec::new()) };
-    let folder = first.workshop().place();
-    extract(archive, &folder)?;
-    read_images(&folder)?.iter().map(|image| image.add_to_all(first, others)).collect()
+/// Where an archive comes from.
+pub enum Source<'a> {
+    /// A file, named pipe or directory.
+    Path(&'a Path),
+    /// A stream, such as standard input.
+    Stream(&'a mut dyn Read),
 }
 
-/// An image in an archive that was extracted.
-struct Image {
-    record: ImageRecord,
-    /// Lowest first.
-    layers: Vec<Layer>,
+/// The state of an import, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// A compressed or streamed archive is being copied to a temporary file.
+    Reading {
+        /// Read from the source.
+        done: u64,
+        /// Unknown for a stream.
+        total: Option<u64>,
+    },
+    /// Layers are being unpacked.
+    Unpacking {
+        /// Read from the archive.
+        done: u64,
+        /// Size of the layers that the stores lack.
+        total: u64,
+    },
 }
 
-struct Layer {
-    /// Of what is in the file, without compression, as the image says.
-    digest: String,
-    file: PathBuf,
-    /// Whether that was seen to be so.
-    is_checked: AtomicBool,
+/// The result of an import.
+#[derive(Debug, Default)]
+pub struct Imported {
+    /// The images, with the names that this import gave them.
+    pub images: Vec<ImageRecord>,
+    /// Problems that did not prevent the import.
+    pub warnings: Vec<String>,
 }
 
-impl Image {
-    fn add_to_all(&self, first: &Arc<ImageStore>, others: &[Arc<ImageStore>]) -> io::Result<Arc<ImageRecord>> {
-        let record = self.add_to(first)?;
-        thread::scope(|scope| {
-            let all: Vec<_> = others.iter().map(|store| scope.spawn(|| self.add_to(store))).collect();
-            all.into_iter().try_for_each(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)).map(drop))
+/// The parameters of an import.
+pub struct Import<'a> {
+    /// The stores that receive the images.
+    pub stores: &'a [Arc<ImageStore>],
+    /// An additional name; requires an archive with one image.
+    pub tag: Option<&'a str>,
+    /// Called often, from several threads.
+    pub progress: &'a (dyn Fn(Progress) + Sync),
+}
+
+impl Import<'_> {
+    /// Imports every image. Records are written only after all layers of all images are unpacked and verified.
+    ///
+    /// # Errors
+    /// The source is not a valid image archive, or a store cannot be written.
+    pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
+        let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
+        if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
+            return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
+        }
+        let spool = first.workshop().place();
+        let mut images = merge_duplicates(layout::images(&self.open(source, &spool)?)?);
+        if let Some(tag) = self.tag {
+            let [image] = &mut images[..] else {
+                return Err(invalid(format!("--tag needs an archive with one image, and this one has {}", images.len())));
+            };
+            image.names.push(tag.to_owned());
+        }
+        let mut imported = Imported::default();
+        for image in &images {
+            imported.images.push(record(image, &mut imported.warnings)?);
+        }
+        let mut arrivals = Vec::new();
+        for store in self.stores {
+            let digests = |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
+            let of_store: Vec<_> = images.iter().map(|image| Arrival::new(store, digests(image))).collect();
+            self.unpack(images.iter().zip(&of_store).filter(|(image, _)| store.whole(&image.id).is_none()))?;
+            arrivals.push(of_store);
+        }
+        in_parallel(arrivals.iter().collect(), self.stores.len(), |of_store| {
+            of_store.iter().zip(&imported.images).try_for_each(|(arrival, record)| arrival.finish(record.clone()).map(drop))
         })?;
-        Ok(record)
+        Ok(imported)
     }
 
-    fn add_to(&self, store: &Arc<ImageStore>) -> io::Result<Arc<ImageRecord>> {
-        let arrival = Arrival::new(store, self.layers.iter().map(|layer| layer.digest.clone()).collect());
-        for layer in self.layers.iter().filter(|layer| !arrival.has(&layer.digest)) {
-            if layer.is_checked.load(Ordering::Relaxed) {
-                arrival.unpack_again(&layer.digest, &layer.file)?;
-            } else {
-                arrival.unpack(&layer.digest, &layer.file)?;
-                layer.is_checked.store(true, Ordering::Relaxed);
+    /// Opens the archive in place if possible, and otherwise decompresses it to `spool`.
+    fn open(&self, source: Source<'_>, spool: &Path) -> io::Result<Archive> {
+        let path = match source {
+            Source::Path(path) if path.is_dir() => return Ok(Archive::Directory(path.to_owned())),
+            Source::Path(path) => path,
+            Source::Stream(stream) => return self.spool(stream, None, spool),
+        };
+        let mut file = File::open(path).map_err(at(path))?;
+        let head = packed::head(&mut file).map_err(at(path))?;
+        let size = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
+        if size.is_some() && is_tar_header(&head) { Archive::tar(path) } else { self.spool(head.chain(file), size, spool) }
+    }
+
+    fn spool(&self, source: impl Read, total: Option<u64>, spool: &Path) -> io::Result<Archive> {
+        let unreadable = |error: io::Error| match error.raw_os_error() {
+            Some(_) => error,
+            None => invalid(format!("the compressed data is truncated or corrupt: {error}")),
+        };
+        let mut done = 0;
+        let mut tar = packed::decompress(packed::observe(source, |bytes| {
+            done += bytes.len() as u64;
+            (self.progress)(Progress::Reading { done, total });
+        }))?;
+        let head = packed::head(&mut tar).map_err(unreadable)?;
+        if head.is_empty() {
+            return Err(invalid("not an image archive: it is empty"));
+        }
+        if !is_tar_header(&head) {
+            return Err(invalid("not an image archive: expected a tar file, uncompressed or in gzip, zstd, xz or bzip2"));
+        }
+        let (mut tar, mut buffer) = (head.chain(tar), vec![0; 1 << 17]);
+        let mut file = File::create(spool).map_err(at(spool))?;
+        loop {
+            match tar.read(&mut buffer).map_err(unreadable)? {
+                0 => return Archive::tar(spool),
+                read => file.write_all(&buffer[..read]).map_err(at(spool))?,
             }
         }
-        arrival.finish(self.record.clone())
     }
-}
 
-/// Plain files alone, so that nothing in an archive can lead elsewhere.
-fn extract(archive: impl Read, folder: &Path) -> io::Result<()> {
-    let mut archive = tar::Archive::new(archive);
-    for (number, entry) in archive.entries()?.enumerate() {
-        if number > ENTRIES_MAX {
-            return Err(invalid("the archive has too many entries".to_owned()));
+    /// Unpacks the layers that a store lacks.
+    fn unpack<'i>(&self, images: impl Iterator<Item = (&'i Image, &'i Arrival)>) -> io::Result<()> {
+        let mut needed: Vec<(&Arrival, &Layer)> = Vec::new();
+        for (image, arrival) in images {
+            for layer in image.layers.iter().filter(|layer| !arrival.has(&layer.digest)) {
+                if needed.iter().all(|(_, other)| other.digest != layer.digest) {
+                    needed.push((arrival, layer));
+                }
+            }
         }
-        let mut entry = entry?;
-        let kind = entry.header().entry_type();
-        if kind.is_file() || kind.is_symlink() && entry.link_name()?.is_some_and(|to| !to.is_absolute()) {
-            fs::create_dir_all(folder)?;
-            entry.unpack_in(folder)?;
+        let mut jobs = Vec::new();
+        for (arrival, layer) in needed {
+            jobs.push((arrival, &layer.digest, layer.member.as_ref().ok_or_else(|| missing(&layer.name))?));
+        }
+        // The largest is last, and so starts first.
+        jobs.sort_by_key(|(_, _, member)| member.size);
+        let (done, total) = (AtomicU64::new(0), jobs.iter().map(|(_, _, member)| member.size).sum());
+        let count = |bytes: &[u8]| {
+            let done = done.fetch_add(bytes.len() as u64, Ordering::Relaxed) + bytes.len() as u64;
+            (self.progress)(Progress::Unpacking { done, total });
+        };
+        in_parallel(jobs, UNPACK_THREADS, |(arrival, digest, member)| {
+            arrival.unpack_stream(digest, packed::observe(member.open()?, &count))
+        })
+    }
+}
+
+/// Runs jobs from last to first on up to `threads` threads. No job starts after one has failed.
+fn in_parallel<T: Send>(jobs: Vec<T>, threads: usize, run: impl Fn(T) -> io::Result<()> + Sync) -> io::Result<()> {
+    let (threads, jobs) = (threads.min(jobs.len()), Mutex::new(jobs));
+    let work = || std::iter::from_fn(|| jobs.lock().pop()).try_for_each(&run).inspect_err(|_| jobs.lock().clear());
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().try_for_each(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+fn merge_duplicates(images: Vec<Image>) -> Vec<Image> {
+    let mut merged: Vec<Image> = Vec::new();
+    for image in images {
+        match merged.iter_mut().find(|known| known.id == image.id) {
+            Some(known) => {
+                known.names.extend(image.names);
+                known.digests.extend(image.digests);
+                known.bare_tag = known.bare_tag.take().or(image.bare_tag);
+            }
+            None => merged.push(image),
         }
     }
-    Ok(())
+    merged
 }
 
-fn invalid(message: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
-fn read_json(path: &Path) -> io::Result<Value> {
-    let bytes = fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    Ok(serde_json::from_slice(&bytes)?)
-}
-
-fn read_images(folder: &Path) -> io::Result<Vec<Image>> {
-    if folder.join("manifest.json").exists() {
-        let manifest = read_json(&folder.join("manifest.json"))?;
-        return manifest.as_array().into_iter().flatten().map(|image| docker_image(folder, image)).collect();
+fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> {
+    let mut record = ImageRecord { id: image.id.clone(), config: ImageConfig::parse(&image.config)?, ..ImageRecord::default() };
+    let bare_tag = image.bare_tag.as_ref().filter(|_| image.names.is_empty());
+    // A Docker archive has no manifest, so the image's identifier stands in for its digest.
+    let digests = if image.digests.is_empty() { std::slice::from_ref(&image.id) } else { &image.digests[..] };
+    let add = |list: &mut Vec<String>, item: String| {
+        if !list.contains(&item) {
+            list.push(item);
+        }
+    };
+    for given in image.names.iter().chain(bare_tag) {
+        let Ok(reference) = name::parse(given) else {
+            warnings.push(format!("{given:?} is not a valid image name and is ignored"));
+            continue;
+        };
+        let repository = name::repository(&reference);
+        if let Some(tag) = reference.tag() {
+            add(&mut record.tags, format!("{repository}:{tag}"));
+        }
+        for digest in digests.iter().map(String::as_str).chain(reference.digest()) {
+            add(&mut record.digests, format!("{repository}@{digest}"));
+        }
     }
-    if folder.join("index.json").exists() {
-        let index = read_json(&folder.join("index.json"))?;
-        let images = index["manifests"].as_array().into_iter().flatten();
-        return images.map(|image| layout_image(folder, image)).collect();
+    let shown = record.tags.first().or(record.digests.first()).unwrap_or(&record.id);
+    if record.digests.is_empty() {
+        warnings.push(format!("image {shown} has no name; import it with --tag NAME to give it one"));
+    } else if let Some(tag) = bare_tag {
+        warnings
+            .push(format!("the archive names an image only {tag:?}, so it is {shown}; use --tag NAME to give it a full name"));
     }
-    Err(invalid("neither an OCI layout (index.json) nor a docker archive (manifest.json)".to_owned()))
-}
-
-/// One entry of a docker archive's manifest.json.
-fn docker_image(folder: &Path, image: &Value) -> io::Result<Image> {
-    let path = |value: &Value| -> io::Result<PathBuf> {
-        let name = value.as_str().ok_or_else(|| invalid("manifest.json names no file".to_owned()))?;
-        inside(folder, name)
-    };
-    let config = fs::read(path(&image["Config"])?)?;
-    let tags = image["RepoTags"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let files = image["Layers"].as_array().into_iter().flatten().map(path).collect::<io::Result<Vec<_>>>()?;
-    describe(&config, tags.map(str::to_owned).collect(), None, files)
-}
-
-/// One manifest that an OCI layout's index.json names.
-fn layout_image(folder: &Path, entry: &Value) -> io::Result<Image> {
-    let blob = |descriptor: &Value| -> io::Result<PathBuf> {
-        let digest = descriptor["digest"].as_str().unwrap_or_default();
-        inside(folder, &format!("blobs/{}", digest.replace(':', "/")))
-    };
-    let manifest = read_json(&blob(entry)?)?;
-    let annotations = &entry["annotations"];
-    let named = annotations["io.containerd.image.name"].as_str().or(annotations["org.opencontainers.image.ref.name"].as_str());
-    let config = fs::read(blob(&manifest["config"])?)?;
-    let files = manifest["layers"].as_array().into_iter().flatten().map(blob).collect::<io::Result<Vec<_>>>()?;
-    let digest = entry["digest"].as_str().map(str::to_owned);
-    describe(&config, named.map(str::to_owned).into_iter().collect(), digest, files)
-}
-
-fn inside(folder: &Path, name: &str) -> io::Result<PathBuf> {
-    let path = folder.join(name).canonicalize().map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
-    if path.starts_with(folder.canonicalize()?) { Ok(path) } else { Err(invalid(format!("{name} leads out of the archive"))) }
-}
-
-fn describe(config: &[u8], names: Vec<String>, digest: Option<String>, files: Vec<PathBuf>) -> io::Result<Image> {
-    let id = format!("sha256:{}", hex::encode(Sha256::digest(config)));
-    let layers = config::layers(config, files.len()).map_err(invalid)?.into_iter().zip(files);
-    let layers = layers.map(|(digest, file)| Layer { digest, file, is_checked: AtomicBool::new(false) }).collect();
-    let references: Vec<_> = names.iter().filter_map(|given| name::parse(given).ok()).collect();
-    let digest = digest.unwrap_or_else(|| id.clone());
-    // Several tags of one repository have the same.
-    let digests: BTreeSet<_> = references.iter().map(|reference| format!("{}@{digest}", name::repository(reference))).collect();
-    let record = ImageRecord {
-        tags: references.iter().filter_map(name::tagged).collect(),
-        digests: digests.into_iter().collect(),
-        config: ImageConfig::parse(config)?,
-        id,
-        ..ImageRecord::default()
-    };
-    Ok(Image { record, layers })
+    if !image.platform.is_native() {
+        let (platform, native) = (&image.platform, Platform::native_architecture());
+        warnings.push(format!(
+            "image {shown} is for the platform {platform}, but this machine's architecture is linux/{native}: \
+             its containers fail with \"exec format error\" unless an emulator is installed"
+        ));
+    }
+    Ok(record)
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::{
-        super::testing::{append, archive, config},
-        *,
-    };
-
-    #[test]
-    fn a_docker_archive_becomes_an_image() {
-        let layer = archive(&[("hello", b"world")]);
-        let manifest = br#"[{"Config":"c.json","RepoTags":["hello:1","hello:2"],"Layers":["l.tar"]}]"#;
-        let file = archive(&[("c.json", &config("/hello", &[&layer])), ("l.tar", &layer), ("manifest.json", manifest)]);
-        let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        let images = import(std::slice::from_ref(&store), &file[..]).unwrap();
-        assert_eq!(images[0].config.cmd, ["/hello"]);
-        assert_eq!((images[0].tags.len(), images[0].digests.len()), (2, 1));
-        let found = store.find("hello:1").unwrap();
-        assert_eq!(fs::read_to_string(store.layer(&found.layers[0]).join("hello")).unwrap(), "world");
-    }
-
-    #[test]
-    fn a_file_in_a_folder_that_is_a_link_lies_where_the_link_leads() {
-        let mut base = tar::Builder::new(Vec::new());
-        append(&mut base, "usr/bin/sh", b"shell");
-        let mut link = tar::Header::new_gnu();
-        link.set_entry_type(tar::EntryType::Symlink);
-        for set in [tar::Header::set_uid, tar::Header::set_gid, tar::Header::set_mtime, tar::Header::set_size] {
-            set(&mut link, 0);
-        }
-        base.append_link(&mut link, "bin", "usr/bin").unwrap();
-        let (base, layer) = (base.into_inner().unwrap(), archive(&[("bin/tool", b"tool")]));
-        let file = archive(&[
-            ("c.json", &config("", &[&base, &layer])),
-            ("base.tar", &base),
-            ("layer.tar", &layer),
-            ("manifest.json", br#"[{"Config":"c.json","RepoTags":["tool:1"],"Layers":["base.tar","layer.tar"]}]"#),
-        ]);
-        let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        import(std::slice::from_ref(&store), &file[..]).unwrap();
-        let upper = store.layer(&store.find("tool:1").unwrap().layers[1]);
-        assert_eq!(fs::read_to_string(upper.join("usr/bin/tool")).unwrap(), "tool");
-        assert!(!upper.join("bin").exists(), "it would hide the link and all that is behind it");
-        store.remove("tool:1").unwrap();
-        assert_eq!(fs::read_dir(folder.path().join("layers")).unwrap().count(), 0);
-    }
-
-    #[test]
-    fn every_node_gets_what_is_read_once_and_none_a_false_layer() {
-        let (layer, false_layer) = (archive(&[("hello", b"world")]), archive(&[("hello", b"other")]));
-        let manifest = br#"[{"Config":"c.json","RepoTags":["hello:1"],"Layers":["l.tar"]}]"#;
-        let with = |file: &[u8]| archive(&[("c.json", &config("", &[&layer])), ("l.tar", file), ("manifest.json", manifest)]);
-        let folder = tempfile::tempdir().unwrap();
-        let stores = ["a", "b", "c", "d"].map(|node| Arc::new(ImageStore::open(&folder.path().join(node)).unwrap()));
-        let hello = |store: &Arc<ImageStore>| {
-            Some(fs::read_to_string(store.layer(&store.find("hello:1")?.layers[0]).join("hello")).unwrap())
-        };
-        import(&stores[..3], &with(&layer)[..]).unwrap();
-        // The first ones have the layer, and do not look at the file.
-        assert!(import(&stores, &with(&false_layer)[..]).is_err());
-        assert_eq!(stores.each_ref().map(hello), [Some("world".into()), Some("world".into()), Some("world".into()), None]);
-    }
-
-    #[test]
-    fn anything_else_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        let outside = br#"[{"Config":"../../etc/passwd","Layers":[]}]"#;
-        for file in [archive(&[("other", b"x")]), archive(&[("manifest.json", outside)])] {
-            assert!(import(std::slice::from_ref(&store), &file[..]).is_err());
-        }
-    }
-}
+mod tests;

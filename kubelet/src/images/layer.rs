@@ -1,205 +1,294 @@
-//! Unpacks a layer the way overlayfs wants it: deletions become character devices 0/0 and opaque folders.
+//! Unpacks a layer's tar stream into a directory for overlayfs, with the semantics of containerd's `archive.Apply`.
 //!
-//! In: a tar stream. Out: a folder. The rules for deletions are the OCI image specification's:
+//! Whiteouts become character devices 0/0 and opaque directories:
 //! <https://github.com/opencontainers/image-spec/blob/main/layer.md>.
 
 use std::{
-    cell::Cell,
-    collections::BTreeSet,
-    fs,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    fs::{self, File},
     io::{self, Read},
-    os::fd::OwnedFd,
-    path::{Component, Path, PathBuf},
-    rc::Rc,
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{PermissionsExt, symlink},
+    },
+    path::{Path, PathBuf},
 };
 
-use nix::sys::stat::{Mode, SFlag, mknod};
-use rustix::fs::{AtFlags, CWD, OFlags, ResolveFlags, linkat, openat2, unlinkat};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use rustix::fs::Timespec;
+use tar::EntryType;
 
-/// Marks a deletion in a layer.
-const WHITEOUT: &str = ".wh.";
-/// Marks a folder that hides all of the same folder below.
+use super::{
+    pax::{BLOCK, Records},
+    tree::{self, Attributes, OPAQUE_XATTR, at, invalid},
+};
+
+/// Prefix of an entry that deletes a file of the lower layers.
+const WHITEOUT: &[u8] = b".wh.";
+/// Name of an entry that hides the lower layers' contents of its directory.
 const OPAQUE: &str = ".wh..wh..opq";
-/// Longest that all may be that an archive says of one entry, bytes: its names and attributes are read into memory. So Go has it.
-const HEADER_BYTES_MAX: u64 = 1 << 20;
-/// The same for all folders of a layer together, which are remembered to its end.
-const FOLDERS_BYTES_MAX: u64 = 256 << 20;
+/// Limit on the headers of one entry, which are held in memory; the same as in Go.
+const HEADER_BYTES_MAX: usize = 1 << 20;
 
-/// What is remembered of a layer, in a file beside its folder.
+/// Metadata of an unpacked layer, stored in a file next to its directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unpacked {
     /// Bytes of its files.
     pub size: u64,
-    /// Folders that it does not have itself, though something of it lies in them.
+    /// Parent directories that have no entry of their own.
     pub implied: Vec<PathBuf>,
+    /// Hard links whose target is not in this layer, as path and target.
+    pub links: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Unpacked {
-    /// Where it is written down.
+    /// The metadata file of a layer directory.
     pub fn file(layer: &Path) -> PathBuf {
         layer.with_extension("size")
     }
 
-    /// Of a layer that is there.
+    /// Reads the metadata; none unless the layer exists.
     pub fn of(layer: &Path) -> Option<Self> {
         if !layer.is_dir() {
             return None;
         }
         let text = fs::read_to_string(Self::file(layer)).ok()?;
         let mut lines = text.lines();
-        Some(Self { size: lines.next()?.parse().ok()?, implied: lines.map(PathBuf::from).collect() })
-    }
-
-    /// Writes this down, for [`Self::file`].
-    pub fn write(&self, file: &Path) -> io::Result<()> {
-        // No builder that leaves folders out has names that are no text.
-        let lines = self.implied.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains('\n'));
-        let text: Vec<String> = std::iter::once(self.size.to_string()).chain(lines.map(str::to_owned)).collect();
-        fs::write(file, text.join("\n"))
-    }
-}
-
-/// Folders on the way to what a layer has, and those that it has itself.
-#[derive(Default)]
-struct Ways {
-    needed: BTreeSet<PathBuf>,
-    own: BTreeSet<PathBuf>,
-}
-
-impl Ways {
-    fn note(&mut self, path: &Path, is_own: bool) {
-        let path: PathBuf = path.components().filter(|part| matches!(part, Component::Normal(_))).collect();
-        for folder in path.ancestors().skip(1) {
-            if !self.needed.insert(folder.to_owned()) {
-                break;
+        let mut unpacked = Self { size: lines.next()?.parse().ok()?, ..Self::default() };
+        for line in lines {
+            match line.strip_prefix('\0') {
+                Some(link) => unpacked.links.push(serde_json::from_str(link).ok()?),
+                None => unpacked.implied.push(line.into()),
             }
         }
-        if is_own {
-            self.own.insert(path);
-        }
+        Some(unpacked)
     }
 
-    fn implied(self) -> Vec<PathBuf> {
-        self.needed.into_iter().filter(|folder| !folder.as_os_str().is_empty() && !self.own.contains(folder)).collect()
+    /// Writes the size, then a line for each implied directory, then a NUL and a JSON pair for each link.
+    pub fn write(&self, file: &Path) -> io::Result<()> {
+        // An implied directory with such a name keeps the default owner and mode.
+        let implied = self.implied.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains('\n'));
+        let mut lines: Vec<String> = std::iter::once(self.size.to_string()).chain(implied.map(str::to_owned)).collect();
+        for link in &self.links {
+            lines.push(format!("\0{}", serde_json::to_string(link)?));
+        }
+        fs::write(file, lines.join("\n")).map_err(at(file))
     }
 }
 
-/// A source of which no more than `left` bytes may be read.
-struct Bounded<R> {
+/// Records what is read while `headers` is `Some`, up to [`HEADER_BYTES_MAX`].
+struct HeaderRecorder<'a, R> {
     source: R,
-    left: Rc<Cell<u64>>,
+    headers: &'a RefCell<Option<Vec<u8>>>,
 }
 
-impl<R: Read> Read for Bounded<R> {
+impl<R: Read> Read for HeaderRecorder<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.left.get();
-        if left == 0 {
-            return Err(refused("it says too much of one entry"));
+        let read = self.source.read(buffer)?;
+        if let Some(headers) = self.headers.borrow_mut().as_mut() {
+            if headers.len() + read > HEADER_BYTES_MAX {
+                return Err(invalid("the headers of an entry exceed 1 MiB"));
+            }
+            headers.extend_from_slice(&buffer[..read]);
         }
-        let room = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        let read = self.source.read(&mut buffer[..room])?;
-        self.left.set(left - read as u64);
         Ok(read)
     }
 }
 
-fn refused(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the layer is refused: {why}"))
-}
-
-/// Unpacks into an empty folder.
+/// Unpacks into `target`, which is empty or missing. The caller detects truncation by the stream's digest.
 pub fn unpack(tar: impl Read, target: &Path) -> io::Result<Unpacked> {
-    fs::create_dir_all(target)?;
-    let left = Rc::new(Cell::new(HEADER_BYTES_MAX));
-    let mut archive = tar::Archive::new(Bounded { source: tar, left: Rc::clone(&left) });
-    archive.set_preserve_permissions(true);
-    archive.set_preserve_ownerships(true);
-    archive.set_preserve_mtime(true);
-    archive.set_unpack_xattrs(true);
-    archive.set_overwrite(true);
-    let (mut size, mut ways) = (0, Ways::default());
-    // Folders come last: writing into them changes their times and a read-only one takes nothing.
-    let (mut folders, mut folders_bytes) = (Vec::new(), 0);
+    fs::create_dir_all(target)
+        .and_then(|()| fs::set_permissions(target, PermissionsExt::from_mode(0o755)))
+        .map_err(at(target))?;
+    let headers = RefCell::new(Some(Vec::new()));
+    // Go accepts a stream that ends without the last file's padding, and some builders rely on that.
+    let padded = tar.chain(io::repeat(0).take(2 * BLOCK as u64));
+    let mut archive = tar::Archive::new(HeaderRecorder { source: padded, headers: &headers });
+    let mut writer = Writer { root: target.to_owned(), ..Writer::default() };
     for entry in archive.entries()? {
-        let header_bytes = HEADER_BYTES_MAX - left.replace(u64::MAX);
         let mut entry = entry?;
-        let path = entry.path()?.into_owned();
-        let kind = entry.header().entry_type();
-        ways.note(&path, kind.is_dir() || kind.is_symlink());
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        if let Some(hidden) = name.strip_prefix(WHITEOUT) {
-            let parent = inside(target, path.parent().unwrap_or(Path::new("")))?;
-            fs::create_dir_all(&parent)?;
-            if name == OPAQUE {
-                xattr::set(&parent, "trusted.overlay.opaque", b"y")?;
-            } else {
-                mknod(&parent.join(hidden), SFlag::S_IFCHR, Mode::empty(), 0)?;
-            }
-        } else if kind.is_dir() {
-            fs::create_dir_all(inside(target, &path)?)?;
-            folders_bytes += header_bytes;
-            if folders_bytes > FOLDERS_BYTES_MAX {
-                return Err(refused("it says too much of its folders"));
-            }
-            folders.push(entry);
-        } else if kind.is_hard_link() {
-            let to = entry.link_name()?.ok_or_else(|| refused("a link leads nowhere"))?;
-            link(target, &to, &path)?;
-        } else {
-            size += entry.size();
-            entry.unpack_in(target)?;
-            // Nothing but headers is left to read before the next one.
-            io::copy(&mut entry, &mut io::sink())?;
+        let records = Records::parse(&headers.take().unwrap_or_default());
+        let name = records.get("GNU.sparse.name").map_or_else(|| entry.path_bytes().into_owned(), <[u8]>::to_vec);
+        let path = tree::clean(Path::new(OsStr::from_bytes(&name)));
+        let kind = match entry.header().entry_type() {
+            EntryType::Regular if name.ends_with(b"/") => EntryType::Directory,
+            kind => kind,
+        };
+        if kind != EntryType::XGlobalHeader {
+            writer.add(&path, kind, &mut entry, &records).map_err(at(&path))?;
         }
-        left.set(HEADER_BYTES_MAX);
+        io::copy(&mut entry, &mut io::sink())?;
+        headers.replace(Some(Vec::new()));
     }
-    folders.sort_by(|left, right| right.path_bytes().cmp(&left.path_bytes()));
-    for mut folder in folders {
-        folder.unpack_in(target)?;
-    }
-    Ok(Unpacked { size, implied: ways.implied() })
+    writer.finish()
 }
 
-/// Gives a file of the layer another name, `path`. Both are paths within the layer, whether they begin with a slash or not: some
-/// builders write one, and the tar crate would take it for the node's root.
-fn link(target: &Path, file: &Path, path: &Path) -> io::Result<()> {
-    let root = openat2(CWD, target, OFlags::PATH | OFlags::CLOEXEC, rustix::fs::Mode::empty(), ResolveFlags::empty())?;
-    let open = |path: &Path| -> io::Result<OwnedFd> {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        Ok(openat2(&root, folder, flags, rustix::fs::Mode::empty(), resolve)?)
-    };
-    let (Some(from), Some(to)) = (file.file_name(), path.file_name()) else { return Err(refused("a link has no name")) };
-    let there = match open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            fs::create_dir_all(inside(target, path.parent().unwrap_or(Path::new("")))?)?;
-            open(path)?
-        }
-        other => other?,
-    };
-    let missing =
-        |error: io::Error| io::Error::new(error.kind(), format!("{}, a link to {}: {error}", path.display(), file.display()));
-    let here = open(file).map_err(missing)?;
-    match unlinkat(&there, to, AtFlags::empty()) {
-        Ok(()) | Err(rustix::io::Errno::NOENT) => {}
-        Err(error) => return Err(missing(error.into())),
-    }
-    linkat(&here, from, &there, to, AtFlags::empty()).map_err(|error| missing(error.into()))
+/// The state of a layer being unpacked. Paths are relative to `root` and free of symbolic links.
+#[derive(Default)]
+struct Writer {
+    root: PathBuf,
+    size: u64,
+    implied: BTreeSet<PathBuf>,
+    links: BTreeMap<PathBuf, PathBuf>,
+    /// Modification times of directories, set last because creating an entry changes them.
+    times: BTreeMap<PathBuf, Timespec>,
 }
 
-/// `path` below `target`, provided that nothing on the way leads out of it.
+impl Writer {
+    fn add(&mut self, path: &Path, kind: EntryType, entry: &mut tar::Entry<'_, impl Read>, records: &Records) -> io::Result<()> {
+        // The entry of the root directory is ignored.
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        let parent = tree::resolve(&self.root, parent)?;
+        self.create_parents(&parent)?;
+        if name == OPAQUE {
+            return xattr::set(self.root.join(parent), OPAQUE_XATTR, b"y");
+        }
+        if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
+            return self.add_whiteout(&parent, OsStr::from_bytes(hidden));
+        }
+        let path = parent.join(name);
+        let file = self.root.join(&path);
+        let attributes = attributes(entry.header(), records)?;
+        let link_target = || entry.link_name()?.map(|to| to.into_owned()).ok_or_else(|| invalid("the link has no target"));
+        match kind {
+            EntryType::Directory => {
+                self.create_directory(&path)?;
+                self.implied.remove(&path);
+                self.times.insert(path, attributes.modified);
+            }
+            EntryType::Link => return self.add_hard_link(path, &tree::clean(&link_target()?)),
+            EntryType::Symlink => {
+                self.remove(&path)?;
+                symlink(link_target()?, &file)?;
+            }
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                self.remove(&path)?;
+                self.size += entry.size();
+                records.write_contents(entry, &mut File::create_new(&file)?)?;
+            }
+            EntryType::Fifo => {
+                self.remove(&path)?;
+                mknod(&file, SFlag::S_IFIFO, Mode::empty(), 0)?;
+            }
+            EntryType::Char | EntryType::Block => {
+                self.remove(&path)?;
+                let number = |field: io::Result<Option<u32>>| u64::from(field.ok().flatten().unwrap_or(0));
+                let device = makedev(number(entry.header().device_major()), number(entry.header().device_minor()));
+                mknod(&file, if kind == EntryType::Char { SFlag::S_IFCHR } else { SFlag::S_IFBLK }, Mode::empty(), device)?;
+            }
+            other => return Err(invalid(format!("unsupported tar entry type {:?}", char::from(other.as_byte())))),
+        }
+        attributes.apply(&file)
+    }
+
+    fn create_parents(&mut self, parent: &Path) -> io::Result<()> {
+        let missing: Vec<&Path> = parent.ancestors().take_while(|path| !self.root.join(path).is_dir()).collect();
+        for path in missing.into_iter().rev() {
+            if self.root.join(path).symlink_metadata().is_ok_and(|metadata| !tree::is_whiteout(&metadata)) {
+                return Err(invalid(format!("{} is not a directory", path.display())));
+            }
+            if !self.create_directory(path)? {
+                self.implied.insert(path.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps an existing directory and replaces anything else. Returns whether it replaced a whiteout.
+    fn create_directory(&mut self, path: &Path) -> io::Result<bool> {
+        let directory = self.root.join(path);
+        let existing = directory.symlink_metadata().ok();
+        if existing.as_ref().is_some_and(fs::Metadata::is_dir) {
+            return Ok(false);
+        }
+        self.remove(path)?;
+        tree::create_directory(&directory)?;
+        let was_whiteout = existing.as_ref().is_some_and(tree::is_whiteout);
+        if was_whiteout {
+            xattr::set(&directory, OPAQUE_XATTR, b"y")?;
+        }
+        Ok(was_whiteout)
+    }
+
+    /// Removes what earlier entries created at `path`.
+    fn remove(&mut self, path: &Path) -> io::Result<()> {
+        self.links.remove(path);
+        let file = self.root.join(path);
+        match file.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => {
+                self.implied.retain(|inner| !inner.starts_with(path));
+                self.links.retain(|inner, _| !inner.starts_with(path));
+                self.times.retain(|inner, _| !inner.starts_with(path));
+                fs::remove_dir_all(file)
+            }
+            Ok(_) => fs::remove_file(file),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// A whiteout applies to the lower layers only, never to an entry of its own layer.
+    fn add_whiteout(&self, parent: &Path, name: &OsStr) -> io::Result<()> {
+        if name.is_empty() || name == "." || name == ".." {
+            return Err(invalid("invalid whiteout name"));
+        }
+        let file = self.root.join(parent).join(name);
+        match file.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => xattr::set(&file, OPAQUE_XATTR, b"y"),
+            Ok(_) => Ok(()),
+            Err(_) => Ok(mknod(&file, SFlag::S_IFCHR, Mode::empty(), 0)?),
+        }
+    }
+
+    fn add_hard_link(&mut self, path: PathBuf, target: &Path) -> io::Result<()> {
+        let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {
+            return Err(invalid("the link's target is the root directory"));
+        };
+        let target = tree::resolve(&self.root, parent)?.join(name);
+        if target == path {
+            return Ok(());
+        }
+        self.remove(&path)?;
+        let source = self.root.join(&target);
+        if source.symlink_metadata().is_ok_and(|metadata| !tree::is_whiteout(&metadata)) {
+            return fs::hard_link(source, self.root.join(path));
+        }
+        let target = self.links.get(&target).cloned().unwrap_or(target);
+        self.links.insert(path, target);
+        Ok(())
+    }
+
+    fn finish(self) -> io::Result<Unpacked> {
+        for (path, time) in &self.times {
+            tree::set_modified(&self.root.join(path), *time).map_err(at(path))?;
+        }
+        Ok(Unpacked { size: self.size, implied: self.implied.into_iter().collect(), links: self.links.into_iter().collect() })
+    }
+}
+
+/// Blank numeric fields count as zero, as in Go.
+fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes> {
+    let id = |key: &str, field: io::Result<u64>| {
+        let id = records.number(key).or(field.ok()).unwrap_or(0);
+        u32::try_from(id).map_err(|_| invalid(format!("{key} {id} is out of range")))
+    };
+    let seconds = header.mtime().ok().and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(0);
+    Ok(Attributes {
+        owner: (id("uid", header.uid())?, id("gid", header.gid())?),
+        mode: (!header.entry_type().is_symlink()).then(|| header.mode().unwrap_or(0) & 0o7777),
+        xattrs: records.xattrs(),
+        modified: records.modified().unwrap_or(Timespec { tv_sec: seconds, tv_nsec: 0 }),
+    })
+}
+
+/// `path` below `target`, provided that none of its components is `..` or a symbolic link.
 pub fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
-    let refused = || refused(&format!("{} leads out of it", path.display()));
     let mut whole = target.to_owned();
-    for component in path.components() {
-        match component {
-            Component::Normal(part) => whole.push(part),
-            Component::CurDir | Component::RootDir => continue,
-            _ => return Err(refused()),
-        }
-        if whole.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink()) {
-            return Err(refused());
+    for name in path.iter().filter(|name| *name != "/" && *name != ".") {
+        whole.push(name);
+        if name == ".." || whole.is_symlink() {
+            return Err(invalid(format!("{} is outside of the layer", path.display())));
         }
     }
     Ok(whole)
@@ -208,7 +297,7 @@ pub fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use super::{super::testing::Tar, *};
 
     fn layer(entries: &[(&str, Option<&str>)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
@@ -234,7 +323,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let entries = [("./etc/", None), ("etc/passwd", Some("root")), ("usr/bin/tool", Some("")), ("usr/bin/other", Some(""))];
         let unpacked = unpack(&layer(&entries)[..], folder.path()).unwrap();
-        assert_eq!(unpacked, Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()] });
+        assert_eq!(unpacked, Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() });
         let place = folder.path().join("etc");
         unpacked.write(&Unpacked::file(&place)).unwrap();
         assert_eq!(Unpacked::of(&place), Some(unpacked));
@@ -278,7 +367,9 @@ mod tests {
             }
             fs::remove_dir_all(&target).unwrap();
         }
-        assert!(unpack(&linked("/../x")[..], &target).is_err());
+        let unpacked = unpack(&linked("/../x")[..], &target).unwrap();
+        assert_eq!(unpacked.links, [("bin/c".into(), "x".into()), ("usr/b".into(), "x".into())], "left to the lower layers");
+        assert!(!target.join("bin/c").exists() && !target.join("usr/b").exists());
     }
 
     #[test]
@@ -289,18 +380,73 @@ mod tests {
         long.set_size(1 << 40);
         long.set_cksum();
         let error = unpack(long.as_bytes().chain(io::repeat(b'a')), folder.path()).unwrap_err().to_string();
-        assert!(error.contains("too much"), "{error}");
+        assert!(error.contains("exceed"), "{error}");
         let big = "x".repeat(3 << 20);
         let unpacked = unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], folder.path()).unwrap();
         assert_eq!(unpacked.size, 3 << 20, "files may be as long as they like");
     }
 
     #[test]
-    fn nothing_is_written_outside() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("layer");
-        let result = unpack(&layer(&[("../outside", Some("x"))])[..], &target);
-        assert!(!folder.path().join("outside").exists(), "{result:?}");
-        assert!(unpack(&layer(&[("../.wh.victim", Some(""))])[..], &target).is_err());
+    fn paths_and_symbolic_links_stop_at_the_root() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("layer");
+        let layer = Tar::new().file("../above", b"x").symlink("lib", "/usr/lib").file("lib/a", b"a").symlink("up", "../..");
+        let unpacked = unpack(&layer.file("up/b", b"b").finish()[..], &target).unwrap();
+        assert!(["above", "usr/lib/a", "b"].iter().all(|path| target.join(path).is_file()));
+        assert_eq!(unpacked.implied, ["usr", "usr/lib"].map(PathBuf::from));
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        assert!(unpack(&Tar::new().file("a/.wh...", b"").finish()[..], &target).is_err());
+    }
+
+    #[test]
+    fn a_later_entry_replaces_an_earlier_one_of_any_type() {
+        let directory = tempfile::tempdir().unwrap();
+        let layer = Tar::new().file("a/inner", b"").file("a", b"file").file("b", b"").directory("b", 0o700, 0);
+        let mut layer = layer.symlink("c", "a").file("c", b"own").finish();
+        // Some builders omit the padding of the last file and the end-of-archive blocks.
+        layer.truncate(layer.len() - 1024 - 509);
+        unpack(&layer[..], directory.path()).unwrap();
+        let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
+        assert_eq!([read("a"), read("c")], ["file", "own"]);
+        assert!(directory.path().join("b").is_dir());
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn special_files_and_metadata_are_preserved() {
+        use std::os::unix::fs::{FileTypeExt, MetadataExt};
+        let directory = tempfile::tempdir().unwrap();
+        let stat = |name: &str| directory.path().join(name).symlink_metadata().unwrap();
+        let xattr = |path: &str, name: &str| xattr::get(directory.path().join(path), name).unwrap();
+        // CAP_DAC_OVERRIDE and CAP_FOWNER: the mask is a newline.
+        let capability = [&[1, 0, 0, 2, b'\n'][..], &[0; 15]].concat();
+        let sparse = [&b"1\n4\n2\n"[..], &[0; 506], b"hi"].concat();
+        let layer = Tar::new()
+            .directory("./", 0o700, 5)
+            .pax(&[("SCHILY.xattr.user.note", b"x"), ("SCHILY.xattr.trusted.overlay.opaque", b"y"), ("mtime", b"7.5")])
+            .directory("home", 0o2750, 1000)
+            .pax(&[("SCHILY.xattr.security.capability", &capability), ("SCHILY.xattr.com.apple.x", b"1"), ("uid", b"3000000")])
+            .file("home/tool", b"")
+            .special("pipe", tar::EntryType::Fifo)
+            .special("null", tar::EntryType::Char)
+            .pax(&[("GNU.sparse.name", b"sparse"), ("GNU.sparse.realsize", b"8")])
+            .file("GNUSparseFile.0/sparse", &sparse)
+            .file(".wh.first", b"")
+            .file("first/new", b"")
+            .file("second/new", b"")
+            .file(".wh.second", b"");
+        unpack(&layer.finish()[..], directory.path()).unwrap();
+        assert_eq!((stat("").mode() & 0o7777, stat("").uid()), (0o755, 0));
+        let home = stat("home");
+        assert_eq!((home.mode() & 0o7777, home.uid(), home.mtime(), home.mtime_nsec()), (0o2750, 1000, 7, 500_000_000));
+        assert_eq!((xattr("home", "user.note"), xattr("home", OPAQUE_XATTR)), (Some(b"x".to_vec()), None));
+        assert_eq!(xattr("home/tool", "security.capability"), Some(capability));
+        assert_eq!((stat("home/tool").uid(), stat("home/tool").mtime()), (3_000_000, 0));
+        assert!(stat("pipe").file_type().is_fifo() && stat("null").file_type().is_char_device());
+        assert_eq!(stat("null").rdev(), makedev(1, 3));
+        assert_eq!(fs::read(directory.path().join("sparse")).unwrap(), b"\0\0\0\0hi\0\0");
+        for name in ["first", "second"] {
+            assert!(xattr(name, OPAQUE_XATTR).is_some() && stat(&format!("{name}/new")).is_file(), "{name}");
+        }
     }
 }

@@ -1,56 +1,72 @@
-//! Layers as files: compressed with gzip, Zstandard or not at all.
+//! Compressed streams: layers and image archives in gzip, Zstandard, xz, bzip2 or uncompressed.
 
 use std::{
-    fs,
-    io::{self, BufRead, Read},
+    io::{self, BufReader, Read},
     path::Path,
 };
 
 use sha2::{Digest, Sha256};
 
 use super::{
+    archive::is_tar_header,
     layer::{self, Unpacked},
+    pax::BLOCK,
+    tree::invalid,
     zstd::Frames,
 };
 
-/// Unpacks a layer file into an empty folder. `wanted` is the digest of what is in it, without compression, unless that was
-/// compared before.
+/// Reads the first tar block of a stream, or all of a shorter stream.
+pub fn head(source: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    source.take(BLOCK as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Decompresses a stream according to its first bytes. Concatenated compressed streams are read as one.
+pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let head = head(&mut source)?;
+    let source = BufReader::with_capacity(1 << 17, io::Cursor::new(head.clone()).chain(source));
+    Ok(match head[..] {
+        // A tar stream begins with a file name, which may look like a magic number.
+        _ if is_tar_header(&head) => Box::new(source),
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
+        // A regular or a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Box::new(Frames::new(source)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new(source, true)),
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Box::new(bzip2::bufread::MultiBzDecoder::new(source)),
+        _ => Box::new(source),
+    })
+}
+
+/// Unpacks a layer into an empty directory. `wanted` is the digest of the uncompressed stream.
 ///
 /// # Errors
 /// It cannot be unpacked, or has another digest.
-pub fn unpack(packed: &Path, wanted: Option<&str>, into: &Path) -> io::Result<Unpacked> {
-    let mut file = io::BufReader::with_capacity(1 << 16, fs::File::open(packed)?);
-    match file.fill_buf()? {
-        [0x1f, 0x8b, ..] => check(flate2::bufread::MultiGzDecoder::new(file), wanted, into),
-        // A frame, or one that is to be skipped.
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => check(Frames::new(file), wanted, into),
-        _ => check(file, wanted, into),
-    }
-}
-
-fn check(source: impl Read, wanted: Option<&str>, into: &Path) -> io::Result<Unpacked> {
-    let Some(wanted) = wanted else { return layer::unpack(source, into) };
-    let mut source = Hashed { source, hasher: Sha256::new() };
+pub fn unpack(packed: impl Read, wanted: &str, into: &Path) -> io::Result<Unpacked> {
+    let mut hasher = Sha256::new();
+    let mut source = observe(decompress(packed)?, |bytes| hasher.update(bytes));
     let unpacked = layer::unpack(&mut source, into)?;
-    // What follows an archive's end counts too.
+    // The digest also covers what follows the end of the archive.
     io::copy(&mut source, &mut io::sink())?;
-    let digest = format!("sha256:{}", hex::encode(source.hasher.finalize()));
-    if digest == wanted {
-        return Ok(unpacked);
-    }
-    Err(io::Error::new(io::ErrorKind::InvalidData, format!("a layer is {digest}, and the image's configuration says {wanted}")))
+    drop(source);
+    let digest = format!("sha256:{}", hex::encode(hasher.finalize()));
+    if digest == wanted { Ok(unpacked) } else { Err(invalid(format!("digest mismatch: the contents are {digest}"))) }
 }
 
-/// Takes the digest of what is read.
-struct Hashed<R> {
+/// Wraps a stream so that `observer` sees each chunk that is read.
+pub fn observe(source: impl Read, observer: impl FnMut(&[u8])) -> impl Read {
+    Observed { source, observer }
+}
+
+struct Observed<R, F> {
     source: R,
-    hasher: Sha256,
+    observer: F,
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read, F: FnMut(&[u8])> Read for Observed<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.source.read(buffer)?;
-        self.hasher.update(&buffer[..read]);
+        (self.observer)(&buffer[..read]);
         Ok(read)
     }
 }

@@ -4,20 +4,35 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::SystemTime,
 };
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::{
-    ImageConfig, fit,
-    layer::Unpacked,
-    name,
-    workshop::{Unfinished, Workshop, if_there},
+    ImageConfig, fit, name,
+    pool::{Pool, file_name},
+    tree::at,
+    workshop::{self, Workshop, if_there},
 };
+use crate::disk;
+
+/// File of a store that holds its [`Sharing`].
+const SHARING: &str = "shared-layers.json";
+
+/// A store's membership in a shared layer pool.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Sharing {
+    /// The pool's directory.
+    path: PathBuf,
+    /// Name of the store's reference file in the pool.
+    member: String,
+}
 
 /// An image that is on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,55 +54,76 @@ pub struct ImageRecord {
 /// The images of one node. Another process may add to the same folder (`kontiki image import`).
 pub struct ImageStore {
     root: PathBuf,
-    workshop: Workshop,
+    /// The layers in `root`. In a store that shares layers, only those that were there before.
+    own: Arc<Pool>,
+    /// The shared pool, and this store's name in it.
+    shared: OnceLock<(Arc<Pool>, String)>,
     known: Mutex<Known>,
 }
 
 #[derive(Default)]
 struct Known {
     images: BTreeMap<String, Arc<ImageRecord>>,
-    /// When the folder of records last changed, as of the last look.
+    /// Modification time of the records directory when it was last read.
     as_of: Option<SystemTime>,
-    /// Layers that images on their way need, once for each of these.
-    needed: Vec<String>,
-    /// Layers in their places that no image had when they were last looked at, because one on its way needs them.
-    left: BTreeSet<String>,
-}
-
-impl Known {
-    /// Whether an image has a layer, as it is or changed.
-    fn has(&self, place: &str) -> bool {
-        let is_it = |layer: &String| layer == place || fit::origin(layer) == place;
-        self.images.values().any(|image| image.layers.iter().any(is_it))
-    }
-
-    fn needs(&self, place: &str) -> bool {
-        self.needed.iter().any(|layer| layer == fit::origin(place))
-    }
 }
 
 impl ImageStore {
-    /// Opens the folder, or makes it.
+    /// Opens or creates a store, and removes what interrupted pulls and imports left in it.
     pub fn open(root: &Path) -> io::Result<Self> {
-        for folder in ["images", "layers"] {
-            fs::create_dir_all(root.join(folder))?;
-        }
-        let workshop = Workshop::open(&root.join("downloads"))?;
-        let store = Self { root: root.to_owned(), workshop, known: Mutex::default() };
-        store.refresh(&mut store.known.lock())?;
+        let images = root.join("images");
+        fs::create_dir_all(&images).map_err(at(&images))?;
+        let own = Arc::new(Pool::open(root)?);
+        let store = Self { root: root.to_owned(), own, shared: OnceLock::new(), known: Mutex::default() };
+        store.collect_layers()?;
         Ok(store)
+    }
+
+    /// Makes the store at `root` keep new layers in `shared`, together with other stores. Idempotent, and safe while the store
+    /// is in use: its existing layers stay where they are until their images are removed.
+    pub fn share_layers(root: &Path, shared: &Path) -> io::Result<()> {
+        fs::create_dir_all(root).map_err(at(root))?;
+        // Layers contain setuid programs.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(shared).map_err(at(shared))?;
+        let file = root.join(SHARING);
+        let current: Option<Sharing> = disk::read(&file).map_err(at(&file))?;
+        // Derived from the path, so that a store that is deleted and recreated replaces its predecessor's references.
+        let derived = hex::encode(&Sha256::digest(std::path::absolute(root)?.as_os_str().as_encoded_bytes())[..16]);
+        let member = current.as_ref().map_or(derived, |current| current.member.clone());
+        let sharing = Sharing { path: std::path::absolute(shared)?, member };
+        if current.as_ref() == Some(&sharing) { Ok(()) } else { disk::replace(&file, &sharing).map_err(at(&file)) }
+    }
+
+    /// The shared pool. [`Self::share_layers`] may be called while the store is open.
+    fn shared(&self) -> io::Result<Option<&(Arc<Pool>, String)>> {
+        let file = self.root.join(SHARING);
+        if self.shared.get().is_none()
+            && let Some(Sharing { path, member }) = disk::read(&file).map_err(at(&file))?
+        {
+            let pool = Arc::new(Pool::open(&path)?);
+            // Unreferenced layers may be incomplete after a power failure.
+            drop(pool.sweep(&BTreeSet::new())?);
+            self.shared.get_or_init(|| (pool, member));
+        }
+        Ok(self.shared.get())
+    }
+
+    /// The pool that receives new layers.
+    pub(super) fn pool(&self) -> io::Result<Arc<Pool>> {
+        Ok(Arc::clone(self.shared()?.map_or(&self.own, |(pool, _)| pool)))
     }
 
     /// Looks for records of another process, if there can be any.
     fn refresh(&self, known: &mut Known) -> io::Result<()> {
         let folder = self.root.join("images");
-        let changed = fs::metadata(&folder)?.modified()?;
+        let changed = fs::metadata(&folder).map_err(at(&folder))?.modified()?;
         if known.as_of == Some(changed) {
             return Ok(());
         }
         known.images.clear();
-        for entry in fs::read_dir(&folder)?.flatten() {
-            let record: ImageRecord = serde_json::from_slice(&fs::read(entry.path())?)?;
+        for entry in fs::read_dir(&folder).map_err(at(&folder))? {
+            let file = entry.map_err(at(&folder))?.path();
+            let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else { continue };
             known.images.insert(record.id.clone(), Arc::new(record));
         }
         known.as_of = Some(changed);
@@ -105,8 +141,7 @@ impl ImageStore {
     /// Keeps all others, of this process too, from changing records and layers in their places. To be held for seconds at most, and
     /// not to be asked for by one who has it.
     pub(super) fn alone(&self) -> io::Result<File> {
-        let layers = File::open(self.root.join("layers"))?;
-        layers.lock()?;
+        let layers = workshop::lock(&self.root.join("layers"))?;
         // Within one tick of the clock a folder changes unseen.
         self.known.lock().as_of = None;
         Ok(layers)
@@ -119,22 +154,16 @@ impl ImageStore {
 
     /// Where things are made.
     pub(super) fn workshop(&self) -> &Workshop {
-        &self.workshop
+        self.own.workshop()
     }
 
-    /// Folder in which a layer's files lie once an image has it.
+    /// The directory of a layer that an image of this store has.
     pub fn layer(&self, name: &str) -> PathBuf {
-        self.root.join("layers").join(file_name(name))
-    }
-
-    /// Where they lie before.
-    pub(super) fn unplaced(&self, name: &str) -> PathBuf {
-        self.workshop.folder().join(file_name(name))
-    }
-
-    /// Where they lie now, if they are there.
-    pub(super) fn find_layer(&self, name: &str) -> PathBuf {
-        Some(self.layer(name)).filter(|place| place.is_dir()).unwrap_or_else(|| self.unplaced(name))
+        let own = self.own.layer(name);
+        match self.shared() {
+            Ok(Some((pool, _))) if !own.is_dir() => pool.layer(name),
+            _ => own,
+        }
     }
 
     /// The image of that identifier or name.
@@ -169,7 +198,8 @@ impl ImageStore {
     /// [`alone`](Self::alone).
     pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
         let Some(there) = self.whole(&image.id) else { return Ok(None) };
-        let mut named = ImageRecord::clone(&there);
+        // A stored record may lack configuration fields.
+        let mut named = ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&there) };
         merge(&mut named.tags, &image.tags);
         merge(&mut named.digests, &image.digests);
         if named == *there { Ok(Some(there)) } else { self.insert(named).map(Some) }
@@ -177,7 +207,9 @@ impl ImageStore {
 
     /// Adds an image whose layers are in their places; its tags leave the images that had them. For who is [`alone`](Self::alone).
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
-        let images = self.up_to_date().images.clone();
+        let images = self.records()?;
+        // Before the record, so that no other store frees a layer of a recorded image.
+        self.write_references(images.values().map(Arc::as_ref).chain([&record]))?;
         if let Some(before) = images.get(&record.id) {
             merge(&mut record.tags, &before.tags);
             merge(&mut record.digests, &before.digests);
@@ -197,63 +229,43 @@ impl ImageStore {
         Ok(record)
     }
 
-    /// Removes an image, and the layers that no other image has or needs.
+    /// Removes an image, and the layers that no other image, pull or import uses.
     pub fn remove(&self, image: &str) -> io::Result<()> {
         let alone = self.alone()?;
         let Some(record) = self.find(image) else { return Ok(()) };
-        let mut known = self.up_to_date();
-        if_there(fs::remove_file(self.path(&record.id)))?;
-        known.images.remove(&record.id);
-        known.left.extend(record.layers.iter().flat_map(|layer| [layer.clone(), fit::origin(layer).to_owned()]));
-        let gone = self.discard_left(&mut known)?;
-        // Nobody has to wait for the end of so many files.
-        drop((known, alone));
-        drop(gone);
-        Ok(())
+        let (file, directory) = (self.path(&record.id), self.root.join("images"));
+        if_there(fs::remove_file(&file)).map_err(at(&file))?;
+        // The record must not reappear after a power failure, when its layers are gone.
+        File::open(&directory).and_then(|directory| directory.sync_all()).map_err(at(&directory))?;
+        drop(alone);
+        self.collect_layers()
     }
 
-    /// Keeps layers for an image on its way.
-    pub(super) fn need(&self, layers: &[String]) {
-        self.known.lock().needed.extend_from_slice(layers);
-    }
-
-    /// Lets go of them, and of those for good that nobody else has or needs.
-    pub(super) fn let_go(&self, layers: &[String]) -> io::Result<()> {
+    /// Deletes the layers that no image, pull or import uses.
+    pub(super) fn collect_layers(&self) -> io::Result<()> {
         let alone = self.alone()?;
-        let mut known = self.up_to_date();
-        for layer in layers {
-            if let Some(at) = known.needed.iter().position(|needed| needed == layer) {
-                known.needed.swap_remove(at);
-            }
-        }
-        let mut gone = self.discard_left(&mut known)?;
-        let free: Vec<String> = layers.iter().filter(|layer| !known.needs(layer)).map(|layer| file_name(layer)).collect();
-        for entry in fs::read_dir(self.workshop.folder())?.flatten() {
-            // What was changed of a layer, or is remembered of it, has a longer name.
-            if free.iter().any(|layer| entry.file_name().to_string_lossy().starts_with(layer)) {
-                gone.push(self.workshop.discard(&entry.path())?);
-            }
-        }
-        drop((known, alone));
-        drop(gone);
-        Ok(())
+        let images = self.records()?;
+        self.write_references(images.values().map(Arc::as_ref))?;
+        let own = self.own.sweep(&with_origins(images.values().flat_map(|image| &image.layers)))?;
+        // Deleting the files takes long and needs no lock.
+        drop(alone);
+        drop(own);
+        self.shared()?.map_or(Ok(()), |(pool, _)| pool.sweep(&BTreeSet::new()).map(drop))
     }
 
-    /// Notes that a layer is in its place before an image has it.
-    pub(super) fn leave(&self, name: &str) {
-        self.known.lock().left.insert(name.to_owned());
+    /// All records, or an error: layers must not be freed on the basis of an incomplete list.
+    fn records(&self) -> io::Result<BTreeMap<String, Arc<ImageRecord>>> {
+        let mut known = self.known.lock();
+        known.as_of = None;
+        self.refresh(&mut known)?;
+        Ok(known.images.clone())
     }
 
-    fn discard_left(&self, known: &mut Known) -> io::Result<Vec<Unfinished>> {
-        let (kept, free): (BTreeSet<_>, BTreeSet<_>) =
-            std::mem::take(&mut known.left).into_iter().partition(|place| known.needs(place));
-        known.left = kept;
-        let mut gone = Vec::new();
-        for place in free.iter().filter(|place| !known.has(place)) {
-            let layer = self.layer(place);
-            gone.extend([self.workshop.discard(&layer)?, self.workshop.discard(&Unpacked::file(&layer))?]);
-        }
-        Ok(gone)
+    /// Records in the shared pool which of its layers `images` use.
+    fn write_references<'a>(&self, images: impl Iterator<Item = &'a ImageRecord>) -> io::Result<()> {
+        let Some((pool, member)) = self.shared()? else { return Ok(()) };
+        let layers = images.flat_map(|image| &image.layers).filter(|layer| !self.own.layer(layer).is_dir());
+        pool.set_references(member, &with_origins(layers))
     }
 
     fn path(&self, id: &str) -> PathBuf {
@@ -261,16 +273,17 @@ impl ImageStore {
     }
 
     fn write(&self, record: &ImageRecord) -> io::Result<()> {
-        let temporary = self.workshop.place();
-        let mut file = File::create(&*temporary)?;
-        file.write_all(&serde_json::to_vec(record)?)?;
-        file.sync_all()?;
-        fs::rename(&*temporary, self.path(&record.id))
+        let temporary = self.workshop().place();
+        let bytes = serde_json::to_vec(record)?;
+        let written = File::create(&*temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
+        let path = self.path(&record.id);
+        written.and_then(|()| fs::rename(&*temporary, &path)).map_err(at(&path))
     }
 }
 
-fn file_name(name: &str) -> String {
-    name.replace(':', "-")
+/// The layers, and for each variant the layer that it was made from.
+fn with_origins<'a>(layers: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    layers.flat_map(|layer| [layer.clone(), fit::origin(layer).to_owned()]).collect()
 }
 
 fn merge(into: &mut Vec<String>, from: &[String]) {

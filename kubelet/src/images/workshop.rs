@@ -1,39 +1,57 @@
-//! A folder of this process for what is not whole yet: downloads, layers that no image has so far, records.
+//! A staging directory for one process's incomplete downloads, layers and records.
 //!
-//! It is locked as long as the process lives, so that the next one to open the store knows what is left of others, and takes nothing
-//! from one that is still at work.
+//! The process holds a lock on it, which distinguishes it from the directories of processes that have exited.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, TryLockError},
     io,
     ops::Deref,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
-/// The folder of this process.
+use super::tree::at;
+
+/// Timeout for locks that are normally held for milliseconds.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Locks a directory against other threads and processes until the result is dropped. Not reentrant.
+pub fn lock(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory).map_err(at(directory))?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while !try_lock(&file).map_err(at(directory))? {
+        if Instant::now() > deadline {
+            return Err(at(directory)(io::Error::new(io::ErrorKind::TimedOut, "locked by another process")));
+        }
+        std::thread::sleep(Duration::from_millis(rand::random_range(1..10)));
+    }
+    Ok(file)
+}
+
+/// Takes the exclusive lock on a file if it is free.
+pub fn try_lock(file: &File) -> io::Result<bool> {
+    match file.try_lock() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// The staging directory of this process.
 pub struct Workshop {
     folder: PathBuf,
     _lock: File,
 }
 
 impl Workshop {
-    /// Makes a folder of one's own in `all`, and removes those whose processes are gone.
+    /// Creates a staging directory in `all`.
     pub fn open(all: &Path) -> io::Result<Self> {
-        fs::create_dir_all(all)?;
-        // Nobody else looks between the making of a folder and its lock.
-        let door = File::open(all)?;
-        door.lock()?;
-        for entry in fs::read_dir(all)?.flatten() {
-            // Another process may just be taking its own away.
-            if File::open(entry.path()).is_ok_and(|left| left.try_lock().is_ok()) {
-                remove(&entry.path())?;
-            }
-        }
+        fs::create_dir_all(all).map_err(at(all))?;
+        // Until the new directory is locked, it looks abandoned.
+        let _all = lock(all)?;
         let folder = all.join(uuid::Uuid::new_v4().to_string());
-        fs::create_dir(&folder)?;
-        let lock = File::open(&folder)?;
-        lock.lock()?;
-        Ok(Self { folder, _lock: lock })
+        fs::create_dir(&folder).map_err(at(&folder))?;
+        Ok(Self { _lock: lock(&folder)?, folder })
     }
 
     /// The folder.
@@ -49,7 +67,7 @@ impl Workshop {
     /// Takes a file or folder away from where others look for it; it is gone for good once what is returned is.
     pub fn discard(&self, path: &Path) -> io::Result<Unfinished> {
         let away = self.place();
-        if_there(fs::rename(path, &*away))?;
+        if_there(fs::rename(path, &*away)).map_err(at(path))?;
         Ok(away)
     }
 }
@@ -89,24 +107,5 @@ pub fn if_there(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn what_is_left_goes_and_what_is_in_the_making_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let mine = Workshop::open(folder.path()).unwrap();
-        let (download, left) = (mine.place(), folder.path().join("left"));
-        fs::write(&*download, "half").unwrap();
-        fs::create_dir_all(left.join("deep")).unwrap();
-        let other = Workshop::open(folder.path()).unwrap();
-        assert!(download.exists() && !left.exists());
-        drop((download, mine, other));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }

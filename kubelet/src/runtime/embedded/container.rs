@@ -17,6 +17,7 @@ use super::{
     seccomp,
     spec::{self, PidNamespace},
     users::Users,
+    volumes,
 };
 use crate::{
     apparmor,
@@ -82,6 +83,7 @@ impl Embedded {
         config: &ContainerConfig,
         sandbox: &SandboxRecord,
     ) -> anyhow::Result<ContainerRecord> {
+        anyhow::ensure!(!spec::command(&image.config, config).is_empty(), "no command specified");
         let options = &self.shared.options;
         let folder = options.container(&record.sandbox_id, &record.id);
         let root = folder.join("rootfs");
@@ -97,7 +99,6 @@ impl Embedded {
         if let Some(users) = &users {
             users.show_all(&mut config.mounts, &folder.join("mounts"))?;
         }
-        let config = &config;
         if !config.apparmor.is_empty() {
             apparmor::look_for(&config.apparmor)?;
         }
@@ -121,7 +122,19 @@ impl Embedded {
             Some(users) => users.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,
         }
-        let wanted = config.run_as_user.map_or_else(|| image.config.user.clone(), |uid| uid.to_string());
+        let paths = volumes::needed(&image.config.volumes, &config.mounts);
+        let mut anonymous = volumes::create(&paths, &root, &writable.join("volumes"), sandbox.first_user.unwrap_or(0))?;
+        if users.is_some() {
+            volumes::expose(&mut anonymous, &folder.join("volumes"))?;
+        }
+        // First, so that a mount of the pod covers a volume that a symbolic link puts at the same place.
+        config.mounts.splice(..0, anonymous);
+        let config = &config;
+        let wanted = match (config.run_as_user, config.run_as_group) {
+            (Some(uid), _) => uid.to_string(),
+            (None, Some(_)) => image.config.user.split(':').next().unwrap_or_default().to_owned(),
+            (None, None) => image.config.user.clone(),
+        };
         let (passwd, group) = (rootfs::read_inside(&root, "etc/passwd"), rootfs::read_inside(&root, "etc/group"));
         let mut user = rootfs::user(&wanted, &passwd, &group)?;
         if let Some(gid) = config.run_as_group {

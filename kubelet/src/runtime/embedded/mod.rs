@@ -23,6 +23,7 @@ mod spec;
 mod state;
 mod stats;
 mod users;
+mod volumes;
 mod ways;
 
 use std::{

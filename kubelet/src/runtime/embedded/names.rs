@@ -42,7 +42,13 @@ pub fn stop_signal(name: &str) -> i32 {
     if let Ok(number) = name.parse::<i32>() {
         return if (1..=64).contains(&number) { number } else { terminate };
     }
-    let whole = if name.starts_with("SIG") { name.to_owned() } else { format!("SIG{name}") };
+    let name = name.to_ascii_uppercase();
+    let whole = match name.strip_prefix("SIG").unwrap_or(&name) {
+        "IOT" => "SIGABRT".to_owned(),
+        "CLD" => "SIGCHLD".to_owned(),
+        "POLL" => "SIGIO".to_owned(),
+        short => format!("SIG{short}"),
+    };
     if let Some(number) = real_time_signal(&whole) {
         return number;
     }
@@ -66,7 +72,7 @@ mod tests {
 
     #[test]
     fn signals_by_name_and_number() {
-        let cases = [("SIGQUIT", 3), ("QUIT", 3), ("15", 15), ("", 15), ("nonsense", 15), ("900", 15)];
+        let cases = [("SIGQUIT", 3), ("QUIT", 3), ("sigint", 2), ("iot", 6), ("15", 15), ("", 15), ("nonsense", 15), ("900", 15)];
         let real_time =
             [("SIGRTMIN+3", 37), ("RTMIN", 34), ("SIGRTMAX", 64), ("RTMAX-14", 50), ("SIGRTMIN+31", 15), ("SIGRTMAX+1", 15)];
         for (name, number) in cases.into_iter().chain(real_time) {

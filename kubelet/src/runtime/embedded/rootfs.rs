@@ -5,7 +5,7 @@ use std::{
     io,
     os::{
         fd::AsRawFd,
-        unix::fs::{OpenOptionsExt, chown},
+        unix::fs::{OpenOptionsExt, PermissionsExt, chown},
     },
     path::{Path, PathBuf},
 };
@@ -14,9 +14,15 @@ use anyhow::{Context, Result, bail};
 use nix::{
     libc::{O_DIRECTORY, O_PATH},
     mount::{MntFlags, MsFlags, mount, umount2},
+    sched::{CloneFlags, unshare},
 };
 
 use crate::{disk, walk};
+
+/// Bytes of options that mount(2) accepts on every architecture.
+const MOUNT_OPTIONS_MAX: usize = 4095;
+/// Directory of this process's file descriptors.
+const DESCRIPTORS: &str = "/proc/self/fd/";
 
 /// Mounts layers (lowest first) and the writable folder at `root`, which belongs to `owner`.
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
@@ -24,14 +30,18 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
     for folder in [&upper, &work] {
         fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
     }
+    // The container's root directory has this mode, which must not depend on the umask.
+    fs::set_permissions(&upper, PermissionsExt::from_mode(0o755)).with_context(|| format!("chmod {}", upper.display()))?;
     if owner != 0 {
         chown(&upper, Some(owner), Some(owner)).context("give the container its root")?;
     }
     fs::create_dir_all(root).with_context(|| format!("make {}", root.display()))?;
-    if layers.is_empty() {
-        bail!("the image has no layers");
+    // overlayfs needs a lower directory, even for an image without layers.
+    let empty = layers.is_empty().then(|| writable.join("empty"));
+    if let Some(empty) = &empty {
+        fs::create_dir_all(empty).with_context(|| format!("create {}", empty.display()))?;
     }
-    stack(layers.iter(), &[("upperdir", &upper), ("workdir", &work)], root, MsFlags::empty())
+    stack(empty.iter().chain(layers), &[("upperdir", &upper), ("workdir", &work)], root, MsFlags::empty())
 }
 
 /// Mounts layers (lowest first) at `at`, to be read only. May be repeated.
@@ -60,7 +70,7 @@ fn stack<'a>(
     let mut open = |folder: &PathBuf| -> Result<String> {
         let open = File::options().read(true).custom_flags(O_PATH | O_DIRECTORY).open(folder);
         let open = open.with_context(|| format!("open {}", folder.display()))?;
-        let name = format!("/proc/self/fd/{}", open.as_raw_fd());
+        let name = format!("{DESCRIPTORS}{}", open.as_raw_fd());
         folders.push(open);
         Ok(name)
     };
@@ -69,8 +79,20 @@ fn stack<'a>(
     for (option, folder) in others {
         options += &format!(",{option}={}", open(folder)?);
     }
-    mount(Some("overlay"), at, Some("overlay"), flags, Some(options.as_str()))
-        .with_context(|| format!("mount {} layers at {}", lower.len(), at.display()))
+    let at = &std::path::absolute(at)?;
+    let mount = |options: &str| mount(Some("overlay"), at, Some("overlay"), flags, Some(options));
+    let mounted = if options.len() <= MOUNT_OPTIONS_MAX {
+        mount(&options)
+    } else {
+        // Relative names fit the kernel's 500 layers. They need a thread with its own working directory.
+        let relative = || {
+            unshare(CloneFlags::CLONE_FS)?;
+            nix::unistd::chdir(DESCRIPTORS)?;
+            mount(&options.replace(DESCRIPTORS, ""))
+        };
+        std::thread::scope(|scope| scope.spawn(relative).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    };
+    mounted.with_context(|| format!("mount {} layers at {}", lower.len(), at.display()))
 }
 
 /// Mounts memory that all containers of a pod share at /dev/shm.
@@ -113,45 +135,61 @@ pub struct User {
     pub home: String,
 }
 
-/// Finds a user (`name`, `uid`, `name:group`, ...) in the image's files; `passwd` and `group` are their texts.
+/// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and `/etc/group`.
 pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
     let (name, group_name) = wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
-    let name = if name.is_empty() { "0" } else { name };
-    let lines = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let entry = lines.into_iter().find(|fields| fields.len() >= 6 && is_meant(fields, name));
-    let mut user = User { home: "/".to_owned(), ..User::default() };
-    let mut login = name.to_owned();
-    match (&entry, name.parse::<u32>()) {
-        (Some(fields), _) => {
-            user.uid = fields[2].parse().with_context(|| format!("user {name} has no number"))?;
-            user.gid = fields[3].parse().with_context(|| format!("user {name} has no group"))?;
-            user.home = fields[5].to_owned();
-            login = fields[0].to_owned();
-        }
-        (None, Ok(uid)) => user.uid = uid,
-        (None, Err(_)) => bail!("unable to find user {name}: no matching entries in passwd file"),
-    }
-    let groups: Vec<Vec<&str>> = group.lines().map(|line| line.split(':').collect()).collect();
-    if let Some(wanted) = group_name {
-        let found = groups.iter().find(|fields| fields.len() >= 3 && is_meant(fields, wanted));
-        user.gid = match (found, wanted.parse()) {
-            (Some(fields), _) => fields[2].parse().with_context(|| format!("group {wanted} has no number"))?,
-            (None, Ok(gid)) => gid,
-            (None, Err(_)) => bail!("unable to find group {wanted}: no matching entries in group file"),
-        };
-    } else {
-        let member = |fields: &&Vec<&str>| fields.len() >= 4 && fields[3].split(',').any(|name| name == login);
-        user.groups = groups.iter().filter(member).filter_map(|fields| fields[2].parse().ok()).collect();
-    }
-    Ok(user)
+    let (users, groups) = (entries(passwd), entries(group));
+    let entry = match id(name)? {
+        Some(uid) => users.iter().find(|entry| entry.id == uid).ok_or(uid),
+        None => match users.iter().find(|entry| entry.name == name) {
+            Some(entry) => Ok(entry),
+            None => bail!("unable to find user {name}: no matching entries in passwd file"),
+        },
+    };
+    let uid = entry.map_or_else(|uid| uid, |entry| entry.id);
+    let gid = match (group_name, group_name.map(id).transpose()?.flatten()) {
+        (_, Some(gid)) => gid,
+        (Some(name), None) => match groups.iter().find(|group| group.name == name) {
+            Some(group) => group.id,
+            None => bail!("unable to find group {name}: no matching entries in group file"),
+        },
+        (None, None) => entry.ok().and_then(|entry| entry.field(3).parse().ok()).unwrap_or(0),
+    };
+    // containerd takes the group with the user's own name for the primary group, and skips it here.
+    let is_member = |group: &&Entry<'_>| {
+        entry.is_ok_and(|user| group.name != user.name && group.field(3).split(',').any(|member| member == user.name))
+    };
+    let home = users.iter().find(|entry| entry.id == uid).map(|entry| entry.field(5)).filter(|home| !home.is_empty());
+    let groups = groups.iter().filter(is_member).map(|group| group.id).collect();
+    Ok(User { uid, gid, groups, home: home.unwrap_or("/").to_owned() })
 }
 
-/// Whether a line of either file is about a user or group. A number is never a name: an image could call its root `1000`.
-fn is_meant(fields: &[&str], wanted: &str) -> bool {
-    match wanted.parse::<u32>() {
-        Ok(number) => fields[2].parse::<u32>() == Ok(number),
-        Err(_) => fields[0] == wanted,
+/// Parses a user or group ID; none for a name. A number is never a name: an image could call its root `1000`.
+fn id(text: &str) -> Result<Option<u32>> {
+    match text.parse::<i128>() {
+        Ok(number) if (0..=i128::from(i32::MAX)).contains(&number) => Ok(Some(u32::try_from(number)?)),
+        Ok(_) => bail!("user or group ID {text} is out of range"),
+        Err(_) => Ok(text.is_empty().then_some(0)),
     }
+}
+
+/// A line of `/etc/passwd` or `/etc/group`.
+struct Entry<'a> {
+    name: &'a str,
+    id: u32,
+    fields: Vec<&'a str>,
+}
+
+impl<'a> Entry<'a> {
+    /// Trailing fields may be missing.
+    fn field(&self, index: usize) -> &'a str {
+        self.fields.get(index).copied().unwrap_or_default()
+    }
+}
+
+fn entries(text: &str) -> Vec<Entry<'_>> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#')).map(|line| line.split(':').collect::<Vec<_>>());
+    lines.filter_map(|fields| Some(Entry { name: fields.first()?, id: fields.get(2)?.parse().ok()?, fields })).collect()
 }
 
 /// Reads a file of the container as its own programs would find it; nothing where there is none.
@@ -164,8 +202,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102:nginx:/var/cache/nginx:/bin/false\n";
-    const GROUP: &str = "root:x:0:\nwww:x:33:nginx,other\nnginx:x:102:\n";
+    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102:nginx:/var/cache/nginx:/bin/false\n short:x:7:8\n";
+    const GROUP: &str = "root:x:0:\nwww:x:33:nginx,5000\nnginx:x:102:nginx\n#old:x:9:nginx\n";
 
     #[test]
     fn users_by_name_and_number() {
@@ -173,7 +211,11 @@ mod tests {
             ("", (0, 0, "/root", vec![])),
             ("nginx", (101, 102, "/var/cache/nginx", vec![33])),
             ("101", (101, 102, "/var/cache/nginx", vec![33])),
-            ("nginx:www", (101, 33, "/var/cache/nginx", vec![])),
+            ("nginx:www", (101, 33, "/var/cache/nginx", vec![33])),
+            ("101:7", (101, 7, "/var/cache/nginx", vec![33])),
+            ("nginx:", (101, 0, "/var/cache/nginx", vec![33])),
+            (":www", (0, 33, "/root", vec![])),
+            ("short", (7, 8, "/", vec![])),
             ("5000", (5000, 0, "/", vec![])),
             ("5000:6000", (5000, 6000, "/", vec![])),
         ];
@@ -181,8 +223,9 @@ mod tests {
             let found = user(wanted, PASSWD, GROUP).unwrap();
             assert_eq!((found.uid, found.gid, found.home.as_str(), found.groups), (uid, gid, home, groups), "{wanted}");
         }
-        assert!(user("nobody-here", PASSWD, GROUP).is_err());
-        assert!(user("nginx:nothing", PASSWD, GROUP).is_err());
+        for wrong in ["nobody-here", "nginx:nothing", "-1", "4294967296", "0:2147483648", "1:2:3"] {
+            assert!(user(wrong, PASSWD, GROUP).is_err(), "{wrong}");
+        }
     }
 
     #[test]
@@ -190,7 +233,7 @@ mod tests {
     fn a_hundred_layers_lie_on_one_another() {
         let folder = tempfile::tempdir().unwrap();
         let long = folder.path().join("a,b:c").join("d".repeat(100));
-        let layers: Vec<PathBuf> = (0..120).map(|number| long.join(number.to_string())).collect();
+        let layers: Vec<PathBuf> = (0..300).map(|number| long.join(number.to_string())).collect();
         for (number, layer) in layers.iter().enumerate() {
             fs::create_dir_all(layer).unwrap();
             fs::write(layer.join("highest"), number.to_string()).unwrap();
@@ -199,10 +242,11 @@ mod tests {
         let (root, image) = (folder.path().join("root"), folder.path().join("image"));
         mount_overlay(&layers, &long.join("writable"), &root, 0).unwrap();
         mount_read_only(&layers, &image).unwrap();
+        mount_overlay(&[], &long.join("scratch"), &folder.path().join("scratch"), 0).unwrap();
         let seen = [&root, &image].map(|at| (fs::read_to_string(at.join("highest")).unwrap(), fs::read_dir(at).unwrap().count()));
         let written = fs::write(root.join("new"), "").and_then(|()| fs::metadata(long.join("writable/upper/new")));
         unmount_below(folder.path()).unwrap();
-        assert_eq!(seen, [("119".to_owned(), 121), ("119".to_owned(), 121)]);
+        assert_eq!(seen, [("299".to_owned(), 301), ("299".to_owned(), 301)]);
         assert!(written.is_ok());
     }
 

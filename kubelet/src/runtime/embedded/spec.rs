@@ -79,11 +79,13 @@ const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
 /// The command of a container: the kubelet's words win over the image's, and a command without arguments does
 /// not get the image's arguments.
 pub fn command(image: &ImageConfig, config: &ContainerConfig) -> Vec<String> {
-    let entry = if config.command.is_empty() { &image.entrypoint } else { &config.command };
+    // `ENTRYPOINT [""]` resets the entrypoint of a base image.
+    let entrypoint = if image.entrypoint == [""] { &[] } else { &image.entrypoint[..] };
+    let entry = if config.command.is_empty() { entrypoint } else { &config.command[..] };
     let arguments = match (config.command.is_empty(), config.args.is_empty()) {
         (_, false) => &config.args,
         (true, true) => &image.cmd,
-        (false, true) => return entry.clone(),
+        (false, true) => return entry.to_vec(),
     };
     entry.iter().chain(arguments).cloned().collect()
 }
@@ -93,6 +95,8 @@ fn environment(image: &ImageConfig, config: &ContainerConfig, hostname: &str, ho
     let mut set = |entry: String| {
         let name = entry.split('=').next().unwrap_or_default().to_owned() + "=";
         match environment.iter_mut().find(|known| known.starts_with(&name)) {
+            // A name without `=` unsets the variable.
+            _ if !entry.contains('=') => environment.retain(|known| !known.starts_with(&name)),
             Some(known) => *known = entry,
             None => environment.push(entry),
         }
@@ -104,6 +108,8 @@ fn environment(image: &ImageConfig, config: &ContainerConfig, hostname: &str, ho
     }
     image.env.iter().cloned().for_each(&mut set);
     config.env.iter().for_each(|(name, value)| set(format!("{name}={value}")));
+    // runc treats an empty HOME as unset.
+    environment.retain(|entry| entry != "HOME=");
     if !environment.iter().any(|entry| entry.starts_with("HOME=")) {
         environment.push(format!("HOME={home}"));
     }
@@ -227,6 +233,7 @@ pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &
     let effective = first_capabilities(config, effective, filter.is_some(), place.capabilities);
     let working_dir = [config.working_dir.as_str(), image.working_dir.as_str(), "/"];
     let working_dir = working_dir.into_iter().find(|dir| !dir.is_empty()).unwrap_or("/");
+    let working_dir = &*Path::new("/").join(working_dir).to_string_lossy().into_owned();
     let mut groups = if config.merge_image_groups { user.groups.clone() } else { Vec::new() };
     groups.extend(config.supplemental_groups.iter().filter_map(|group| u32::try_from(*group).ok()));
     // A program that takes on another group would lose the first one, and with it what files keep from that.
@@ -304,6 +311,8 @@ mod tests {
             let config = ContainerConfig { command: words(own_command), args: words(args), ..ContainerConfig::default() };
             assert_eq!(command(&image, &config), wanted);
         }
+        let reset = ImageConfig { entrypoint: words(&[""]), ..image };
+        assert_eq!(command(&reset, &ContainerConfig::default()), ["foo", "bar"]);
     }
 
     #[test]
@@ -312,6 +321,8 @@ mod tests {
         let config = ContainerConfig { env: vec![("A".into(), "pod".into())], ..ContainerConfig::default() };
         let found = environment(&image, &config, "web-0", "/root");
         assert_eq!(found, ["PATH=/own", "HOSTNAME=web-0", "A=pod", "HOME=/root"]);
+        let image = ImageConfig { env: words(&["HOSTNAME", "UNSET", "", "HOME=", "B=1", "B=x=y"]), ..ImageConfig::default() };
+        assert_eq!(environment(&image, &ContainerConfig::default(), "web-0", "/root"), [PATH, "B=x=y", "HOME=/root"]);
     }
 
     fn place(processes: PidNamespace) -> Place<'static> {

@@ -1,0 +1,136 @@
+//! Random access to the files of an image archive: a tar file or a directory.
+//!
+//! A tar file is read in place; nothing is extracted by the names in it.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, Read, Seek, SeekFrom},
+    path::{Path, PathBuf},
+};
+
+use super::{
+    pax::BLOCK,
+    tree::{self, at, invalid},
+};
+
+/// Limit on the entries of a tar file.
+const ENTRIES_MAX: usize = 1_000_000;
+/// Limit on an index, manifest or configuration, bytes.
+const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
+
+/// Whether `block` is a tar header with a correct checksum.
+pub fn is_tar_header(block: &[u8]) -> bool {
+    let Some(block) = block.get(..BLOCK) else { return false };
+    let mut header = tar::Header::from_byte_slice(block).clone();
+    let stored = header.cksum().ok();
+    header.set_cksum();
+    stored.is_some() && stored == header.cksum().ok()
+}
+
+/// A file of an archive, as a byte range of a file on disk.
+#[derive(Clone)]
+pub struct Member {
+    file: PathBuf,
+    offset: u64,
+    /// Length in bytes.
+    pub size: u64,
+}
+
+impl Member {
+    /// Opens the contents.
+    pub fn open(&self) -> io::Result<impl Read + use<>> {
+        let mut file = File::open(&self.file).map_err(at(&self.file))?;
+        file.seek(SeekFrom::Start(self.offset)).map_err(at(&self.file))?;
+        Ok(file.take(self.size))
+    }
+}
+
+/// An opened archive.
+pub enum Archive {
+    /// A directory, such as an OCI layout.
+    Directory(PathBuf),
+    /// An uncompressed tar file.
+    Tar {
+        /// Regular files and hard links.
+        files: BTreeMap<PathBuf, Member>,
+        /// Symbolic links: `docker save` and podman use them for repeated layers.
+        links: BTreeMap<PathBuf, PathBuf>,
+        /// The only top-level directory, as in the result of `tar cf image.tar layout`; otherwise empty.
+        prefix: PathBuf,
+    },
+}
+
+impl Archive {
+    /// Indexes an uncompressed tar file.
+    pub fn tar(path: &Path) -> io::Result<Self> {
+        let file = File::open(path).map_err(at(path))?;
+        let length = file.metadata().map_err(at(path))?.len();
+        // The tar crate's messages quote raw header bytes.
+        let damaged = |error: io::Error| match error.raw_os_error() {
+            Some(_) => at(path)(error),
+            None => invalid("the tar archive is truncated or corrupt"),
+        };
+        let (mut files, mut links) = (BTreeMap::<PathBuf, Member>::new(), BTreeMap::new());
+        for (number, entry) in tar::Archive::new(file).entries_with_seek().map_err(damaged)?.enumerate() {
+            if number >= ENTRIES_MAX {
+                return Err(invalid(format!("not an image archive: it has more than {ENTRIES_MAX} entries")));
+            }
+            let entry = entry.map_err(damaged)?;
+            let (name, kind) = (tree::clean(&entry.path()?), entry.header().entry_type());
+            let target = entry.link_name()?.unwrap_or_default().into_owned();
+            if kind.is_file() {
+                let member = Member { file: path.to_owned(), offset: entry.raw_file_position(), size: entry.size() };
+                if member.offset.saturating_add(member.size) > length {
+                    return Err(invalid(format!("the tar archive is truncated in {}", name.display())));
+                }
+                files.insert(name, member);
+            } else if kind.is_symlink() {
+                links.insert(name, target);
+            } else if kind.is_hard_link() {
+                links.insert(name, Path::new("/").join(target));
+            }
+        }
+        let first = files.keys().next().and_then(|name| name.parent()?.iter().next()).map(PathBuf::from);
+        let prefix = first.filter(|first| files.keys().all(|name| name.starts_with(first))).unwrap_or_default();
+        Ok(Self::Tar { files, links, prefix })
+    }
+
+    /// Finds a file. Symbolic links resolve within the archive.
+    pub fn member(&self, name: &str) -> Option<Member> {
+        match self {
+            Self::Directory(root) => {
+                // Links in a directory are the user's own: Bazel and Nix point them at blobs elsewhere.
+                let file = root.join(tree::clean(Path::new(name)));
+                let size = file.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
+                Some(Member { file, offset: 0, size })
+            }
+            Self::Tar { files, links, prefix } => {
+                let name = prefix.join(tree::clean(Path::new(name)));
+                files.get(&tree::resolve_with(&name, |path| links.get(path).cloned()).ok()?).cloned()
+            }
+        }
+    }
+
+    /// Reads a small file.
+    pub fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        let member = self.member(name).ok_or_else(|| missing(name))?;
+        if member.size > DOCUMENT_BYTES_MAX {
+            return Err(invalid(format!("{name} is too large: {} bytes", member.size)));
+        }
+        let mut bytes = Vec::new();
+        member.open()?.read_to_end(&mut bytes).map_err(at(Path::new(name)))?;
+        Ok(bytes)
+    }
+
+    /// Whether it looks like a container's root file system.
+    pub fn is_root_file_system(&self) -> bool {
+        let Self::Tar { files, .. } = self else { return false };
+        files.keys().any(|name| [".dockerenv", "bin", "etc", "usr"].iter().any(|top| name.starts_with(top)))
+    }
+}
+
+/// The error for a file that an archive lacks.
+pub fn missing(name: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("{name} is missing from the archive"))
+}

@@ -1,0 +1,297 @@
+//! Finds the images in an archive and selects one platform of each.
+//!
+//! | Format | Entry point | Written by |
+//! |--|--|--|
+//! | OCI layout | `index.json` | buildx, podman, skopeo, ctr, Docker 25 and later |
+//! | Docker archive | `manifest.json`, a list | Docker, podman, skopeo; buildx and ctr add it to a layout |
+//! | `dir:` | `manifest.json`, a manifest or index | skopeo, podman |
+
+use std::io;
+
+use serde_json::Value;
+
+use super::{
+    archive::{Archive, Member},
+    config::{self, field},
+    digest::Hasher,
+    tree::invalid,
+};
+
+/// Limit on the descriptors visited in one archive; nested indexes can multiply them.
+const DESCRIPTORS_MAX: usize = 10_000;
+/// Limit on the nesting of indexes.
+const DEPTH_MAX: usize = 8;
+
+/// An image in an archive.
+pub struct Image {
+    /// The configuration's digest.
+    pub id: String,
+    /// The configuration, JSON.
+    pub config: Vec<u8>,
+    /// Names as the archive spells them.
+    pub names: Vec<String>,
+    /// An `org.opencontainers.image.ref.name` without a repository, such as `latest`.
+    pub bare_tag: Option<String>,
+    /// Digests of the enclosing indexes, outermost first, and of the manifest.
+    pub digests: Vec<String>,
+    /// Lowest first.
+    pub layers: Vec<Layer>,
+    /// As its configuration declares.
+    pub platform: Platform,
+}
+
+/// A layer of an [`Image`].
+pub struct Layer {
+    /// Digest of the uncompressed contents.
+    pub digest: String,
+    /// Name in the archive.
+    pub name: String,
+    /// None if the archive omits it.
+    pub member: Option<Member>,
+}
+
+/// An operating system, architecture and variant; each is empty if unspecified.
+pub struct Platform([String; 3]);
+
+impl Platform {
+    /// The architecture of this machine, as Go names it.
+    pub fn native_architecture() -> &'static str {
+        go_architecture(std::env::consts::ARCH)
+    }
+
+    /// Whether this machine runs it without emulation.
+    pub fn is_native(&self) -> bool {
+        let [os, architecture, _] = &self.0;
+        matches!(os.as_str(), "" | "linux") && ["", Self::native_architecture()].contains(&go_architecture(architecture))
+    }
+
+    /// Lower is better: the baseline variant runs on every CPU of the architecture.
+    fn rank(&self) -> (bool, bool, bool) {
+        (!self.is_native(), self.0[0] != "linux", !matches!(self.0[2].as_str(), "" | "v1" | "v8"))
+    }
+}
+
+impl std::fmt::Display for Platform {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(self.0.join("/").trim_matches('/'))
+    }
+}
+
+fn go_architecture(name: &str) -> &str {
+    match name {
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// The images to import: for each name, the platform that suits this machine best. An image may occur once for each of its names.
+pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
+    let document = |name: &str| archive.member(name).map(|_| parse(name, &archive.read(name)?)).transpose();
+    let (index, manifest) = (document("index.json")?, document("manifest.json")?);
+    if index.is_none() && manifest.is_none() {
+        return Err(invalid(unknown_format(archive)));
+    }
+    let mut reader = Reader { archive, visited: 0, absent: None };
+    let mut groups = index.as_ref().map_or(Ok(Vec::new()), |index| reader.layout(index))?;
+    match &manifest {
+        Some(Value::Array(entries)) => reader.add_docker_images(entries, &mut groups)?,
+        Some(manifest) if index.is_none() => {
+            groups.push(reader.document(manifest, &[digest("", &archive.read("manifest.json")?)])?);
+        }
+        _ => {}
+    }
+    let images = select(groups.into_iter().flatten().collect());
+    match reader.absent {
+        _ if !images.is_empty() => Ok(images),
+        Some(error) => Err(error),
+        None => Err(invalid("the archive contains no container image")),
+    }
+}
+
+fn unknown_format(archive: &Archive) -> &'static str {
+    if archive.member("repositories").is_some() {
+        "the archive has the format of Docker before 1.10, without manifest.json; save the image with a current version"
+    } else if archive.is_root_file_system() {
+        "not an image archive but a file system, such as `docker export` writes; use `docker save`"
+    } else {
+        "not an image archive: it contains neither index.json (OCI layout) nor manifest.json (docker save)"
+    }
+}
+
+/// Keeps the best candidate of each name. Unnamed candidates compete if they come from the same index, or differ in platform.
+fn select(mut candidates: Vec<Image>) -> Vec<Image> {
+    let is_complete = |image: &Image| image.layers.iter().all(|layer| layer.member.is_some());
+    candidates.sort_by_key(|image| (!is_complete(image), image.platform.rank()));
+    let mut selected: Vec<Image> = Vec::new();
+    for mut image in candidates {
+        let is_named = !image.names.is_empty();
+        image.names.retain(|name| selected.iter().all(|better| !better.names.contains(name)));
+        let supersedes = |better: &Image| {
+            let same_index = image.digests.len() > 1 && image.digests.first() == better.digests.first();
+            let other_platform = better.names.is_empty() && better.platform.rank() < image.platform.rank();
+            better.id != image.id && better.bare_tag == image.bare_tag && (same_index || other_platform)
+        };
+        if if is_named { !image.names.is_empty() } else { !selected.iter().any(supersedes) } {
+            selected.push(image);
+        }
+    }
+    selected
+}
+
+struct Reader<'a> {
+    archive: &'a Archive,
+    visited: usize,
+    /// The first absent manifest or configuration. Exports of one platform keep the index of all platforms.
+    absent: Option<io::Error>,
+}
+
+impl Reader<'_> {
+    /// The candidates of each entry of `index.json`.
+    fn layout(&mut self, index: &Value) -> io::Result<Vec<Vec<Image>>> {
+        let (mut groups, mut incomplete) = (Vec::<Vec<Image>>::new(), Vec::new());
+        for entry in items(&index["manifests"]) {
+            let earlier = self.absent.take();
+            let group = self.descriptor(entry, &[])?;
+            if let (true, Some(error), Some(name)) = (group.is_empty(), &self.absent, annotated_name(entry)) {
+                incomplete.push((name, io::Error::new(error.kind(), format!("image {name}: {error}"))));
+            }
+            self.absent = earlier.or(self.absent.take());
+            groups.push(group);
+        }
+        let has = |name: &str| {
+            groups.iter().flatten().any(|image| image.names.iter().chain(&image.bare_tag).any(|known| known == name))
+        };
+        match incomplete.into_iter().find(|(name, _)| !has(name)) {
+            Some((_, error)) if self.archive.member("manifest.json").is_none() => Err(error),
+            _ => Ok(groups),
+        }
+    }
+
+    fn descriptor(&mut self, descriptor: &Value, parents: &[String]) -> io::Result<Vec<Image>> {
+        self.visited += 1;
+        if self.visited > DESCRIPTORS_MAX || parents.len() > DEPTH_MAX {
+            return Err(invalid("the archive's indexes are too large or nested too deeply"));
+        }
+        let is_attestation =
+            descriptor["platform"]["os"] == "unknown" || descriptor["annotations"]["vnd.docker.reference.type"].is_string();
+        if is_attestation {
+            return Ok(Vec::new());
+        }
+        let Some(bytes) = self.blob(descriptor)? else { return Ok(Vec::new()) };
+        let digests = [parents, &[text(&descriptor["digest"]).to_owned()]].concat();
+        let mut images = self.document(&parse(text(&descriptor["digest"]), &bytes)?, &digests)?;
+        if let Some(name) = annotated_name(descriptor) {
+            let is_full = name.contains(['/', ':']) || descriptor["annotations"]["io.containerd.image.name"] == name;
+            for image in &mut images {
+                if is_full {
+                    image.names = vec![name.to_owned()];
+                } else {
+                    image.bare_tag = Some(name.to_owned());
+                }
+            }
+        }
+        Ok(images)
+    }
+
+    /// The candidates in an index or manifest, whose own digest is the last of `digests`.
+    fn document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
+        if document["schemaVersion"] == 1 {
+            return Err(invalid("Docker schema 1 manifests are not supported"));
+        }
+        if let Some(manifests) = document["manifests"].as_array() {
+            let nested = manifests.iter().map(|descriptor| self.descriptor(descriptor, digests));
+            return Ok(nested.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect());
+        }
+        // Signatures, SBOMs and Helm charts have other media types.
+        let has_type = |descriptor: &Value, parts: &[&str]| {
+            descriptor["mediaType"].as_str().is_none_or(|kind| parts.iter().any(|part| kind.contains(part)))
+        };
+        let is_image = document["config"].is_object()
+            && has_type(&document["config"], &["image.config", "container.image", "octet-stream"])
+            && items(&document["layers"]).all(|layer| has_type(layer, &["image.layer", "image.rootfs"]));
+        if !is_image {
+            return Ok(Vec::new());
+        }
+        let Some(config) = self.blob(&document["config"])? else { return Ok(Vec::new()) };
+        let layers = items(&document["layers"]).map(|layer| self.blob_name(layer)).collect();
+        Ok(vec![Image { digests: digests.to_vec(), ..self.image(config, layers)? }])
+    }
+
+    /// Adds the entries of a Docker `manifest.json`; of those that the layout describes too, only their tags.
+    fn add_docker_images(&self, entries: &[Value], groups: &mut Vec<Vec<Image>>) -> io::Result<()> {
+        for entry in entries {
+            let config = field(entry, "Config").as_str().ok_or_else(|| invalid("manifest.json: an entry has no Config"))?;
+            let strings = |key: &str| items(field(entry, key)).map(|item| text(item).to_owned()).collect::<Vec<_>>();
+            let mut image = Image { names: strings("RepoTags"), ..self.image(self.archive.read(config)?, strings("Layers"))? };
+            let same: Vec<_> = groups.iter_mut().filter(|group| group.iter().any(|known| known.id == image.id)).collect();
+            let is_readable = |known: &Image| known.id == image.id && known.layers.iter().all(|layer| layer.member.is_some());
+            let is_described = same.iter().any(|group| group.iter().any(is_readable));
+            if let Some(group) = same.into_iter().next() {
+                // The tags apply to every platform of the index.
+                group.iter_mut().for_each(|known| known.names.extend(image.names.iter().cloned()));
+                image.digests = group.iter().find(|known| known.id == image.id).map_or(Vec::new(), |known| known.digests.clone());
+            }
+            if !is_described {
+                groups.push(vec![image]);
+            }
+        }
+        Ok(())
+    }
+
+    fn image(&self, config: Vec<u8>, layers: Vec<String>) -> io::Result<Image> {
+        let id = digest("", &config);
+        let document = parse(&format!("the configuration {id}"), &config)?;
+        let digests = config::layers(&config, layers.len()).map_err(|error| invalid(format!("image {id}: {error}")))?;
+        let layers =
+            digests.into_iter().zip(layers).map(|(digest, name)| Layer { digest, member: self.archive.member(&name), name });
+        let platform = Platform(["os", "architecture", "variant"].map(|key| text(field(&document, key)).to_lowercase()));
+        Ok(Image { id, config, names: Vec::new(), bare_tag: None, digests: Vec::new(), layers: layers.collect(), platform })
+    }
+
+    /// The name of a blob's file in a layout, or in the `dir:` format.
+    fn blob_name(&self, descriptor: &Value) -> String {
+        let (algorithm, hex) = text(&descriptor["digest"]).split_once(':').unwrap_or_default();
+        let in_directory = [hex.to_owned(), format!("{hex}.manifest.json")];
+        let found = in_directory.into_iter().find(|name| self.archive.member(name).is_some());
+        found.unwrap_or_else(|| format!("blobs/{algorithm}/{hex}"))
+    }
+
+    /// Reads and verifies a small blob; none if it is absent.
+    fn blob(&mut self, descriptor: &Value) -> io::Result<Option<Vec<u8>>> {
+        let (name, expected) = (self.blob_name(descriptor), text(&descriptor["digest"]));
+        match self.archive.read(&name) {
+            Ok(bytes) if digest(expected, &bytes) == expected => Ok(Some(bytes)),
+            Ok(_) => Err(invalid(format!("{name} does not match its digest"))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.absent.get_or_insert(error);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn annotated_name(descriptor: &Value) -> Option<&str> {
+    let names = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
+    names.into_iter().map(|key| text(&descriptor["annotations"][key])).find(|name| !name.is_empty())
+}
+
+/// The digest of `bytes` with the algorithm of `like`; SHA-256 by default.
+fn digest(like: &str, bytes: &[u8]) -> String {
+    let mut hasher = Hasher::like(like);
+    hasher.update(bytes);
+    hasher.finish()
+}
+
+fn parse(name: &str, bytes: &[u8]) -> io::Result<Value> {
+    serde_json::from_slice(bytes).map_err(|error| invalid(format!("{name} is not valid JSON: {error}")))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

@@ -1,0 +1,220 @@
+//! A directory of unpacked layers, used by one image store or shared by several.
+//!
+//! | Path | Contents |
+//! |--|--|
+//! | `layers/<name>/`, `layers/<name>.size` | A layer and its metadata |
+//! | `references/<store>` | The layers that the images of a sharing store use |
+//! | `downloads/<process>/` | A process's staging directory, with its leases |
+//! | `locks/<name>` | Locked while the layer is being unpacked |
+//!
+//! A layer is deleted once neither a reference nor a running process's lease names it. Processes coordinate only through
+//! `flock`, which works across PID namespaces and ends with the process. A layer is usable as soon as it is unpacked, but is
+//! referenced only after [`Pool::sync`]; the sweep that precedes any use removes what a power failure left incomplete.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Read, Write},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{
+    fit,
+    layer::Unpacked,
+    packed,
+    tree::at,
+    workshop::{self, Unfinished, Workshop, if_there},
+};
+
+/// Extension of lease files.
+const LEASE: &str = "lease";
+/// A process that unpacks a layer without progress for this long is not waited for: its node may be paused.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// One process's handle to a pool.
+pub struct Pool {
+    root: PathBuf,
+    workshop: Workshop,
+}
+
+/// Keeps layers and their variants from being deleted, until it is dropped or the process exits.
+pub struct Lease {
+    pool: Arc<Pool>,
+    file: PathBuf,
+}
+
+impl Lease {
+    /// The pool that holds the layers.
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_file(&self.file) {
+            tracing::warn!(path = %self.file.display(), %error, "cannot release a lease on layers");
+        }
+    }
+}
+
+impl Pool {
+    /// Opens or creates a pool. The caller sweeps it before using its layers.
+    pub fn open(root: &Path) -> io::Result<Self> {
+        for directory in ["layers", "references", "locks"].map(|name| root.join(name)) {
+            fs::create_dir_all(&directory).map_err(at(&directory))?;
+        }
+        Ok(Self { root: root.to_owned(), workshop: Workshop::open(&root.join("downloads"))? })
+    }
+
+    /// This process's staging directory, on the same mount as the layers.
+    pub fn workshop(&self) -> &Workshop {
+        &self.workshop
+    }
+
+    /// The directory of a layer or variant.
+    pub fn layer(&self, name: &str) -> PathBuf {
+        self.root.join("layers").join(file_name(name))
+    }
+
+    /// Whether a layer is unpacked. The result stays valid only under a lease.
+    pub fn has(&self, layer: &str) -> bool {
+        Unpacked::of(&self.layer(layer)).is_some()
+    }
+
+    /// Serialises sweeps with the creation of leases and staging directories.
+    fn lock(&self) -> io::Result<File> {
+        workshop::lock(&self.root.join("downloads"))
+    }
+
+    /// Takes a lease on layers, which need not exist yet.
+    pub fn lease(self: &Arc<Self>, layers: &[String]) -> io::Result<Lease> {
+        let file = self.workshop.folder().join(format!("{}.{LEASE}", uuid::Uuid::new_v4()));
+        let lease = Lease { pool: Arc::clone(self), file };
+        let _lock = self.lock()?;
+        fs::write(&lease.file, layers.join("\n")).map_err(at(&lease.file))?;
+        Ok(lease)
+    }
+
+    /// Unpacks a leased layer, or waits for another thread or process that is already doing so.
+    pub fn unpack(&self, layer: &str, packed: impl Read) -> io::Result<()> {
+        let path = self.root.join("locks").join(file_name(layer));
+        let lock = File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
+        self.wait_for_turn(layer, &lock, STALL_TIMEOUT).map_err(at(&path))?;
+        if self.has(layer) {
+            return Ok(());
+        }
+        let mut position = 0_u64;
+        let packed = packed::observe(packed, |bytes| {
+            position += bytes.len() as u64;
+            // If this fails, a waiter unpacks the layer too, which is harmless.
+            let _ = lock.write_at(&position.to_le_bytes(), 0);
+        });
+        let [directory, metadata] = [(); 2].map(|()| self.workshop.place());
+        packed::unpack(packed, layer, &directory)?.write(&metadata)?;
+        if self.has(layer) {
+            return Ok(());
+        }
+        let file = Unpacked::file(&self.layer(layer));
+        fs::rename(&*metadata, &file).map_err(at(&file))?;
+        self.publish(layer, &directory)
+    }
+
+    /// Returns when the lock is taken, the layer exists, or the position that the holder writes to `lock` stops changing.
+    fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
+        let (mut last, mut since) = ([0; 8], Instant::now());
+        while !workshop::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
+            std::thread::sleep(Duration::from_millis(rand::random_range(10..40)));
+            let mut position = [0; 8];
+            lock.read_at(&mut position, 0)?;
+            if position != last {
+                (last, since) = (position, Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a complete directory from the staging directory into the pool, unless the name exists.
+    pub fn publish(&self, name: &str, staged: &Path) -> io::Result<()> {
+        let layer = self.layer(name);
+        // A rename would replace an empty layer, which may be mounted.
+        let _lock = self.lock()?;
+        if layer.is_dir() { Ok(()) } else { fs::rename(staged, &layer).map_err(at(&layer)) }
+    }
+
+    /// Makes all layers durable.
+    pub fn sync(&self) -> io::Result<()> {
+        File::open(&self.root).and_then(|root| Ok(nix::unistd::syncfs(root)?)).map_err(at(&self.root))
+    }
+
+    /// Durably replaces a store's references. The caller holds a lease on the layers that it adds.
+    pub fn set_references(&self, store: &str, layers: &BTreeSet<String>) -> io::Result<()> {
+        let directory = self.root.join("references");
+        let (file, text) = (directory.join(store), layers.iter().map(|layer| format!("{layer}\n")).collect::<String>());
+        if fs::read_to_string(&file).unwrap_or_else(|_| "unreadable".to_owned()) == text {
+            return Ok(());
+        }
+        let staged = self.workshop.place();
+        let replace = || {
+            let mut writer = File::create(&*staged)?;
+            writer.write_all(text.as_bytes())?;
+            writer.sync_all()?;
+            fs::rename(&*staged, &file)?;
+            File::open(&directory)?.sync_all()
+        };
+        replace().map_err(at(&file))
+    }
+
+    /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories of exited processes. Their
+    /// files are deleted when the result is dropped.
+    pub fn sweep(&self, keep: &BTreeSet<String>) -> io::Result<Vec<Unfinished>> {
+        let (mut garbage, mut leased) = (Vec::new(), BTreeSet::new());
+        let _lock = self.lock()?;
+        // Leases are read before references, because a reference is written before its lease ends.
+        for staging in list(&self.root.join("downloads"))? {
+            if File::open(&staging).and_then(|directory| workshop::try_lock(&directory)).unwrap_or(false) {
+                garbage.push(self.workshop.discard(&staging)?);
+                continue;
+            }
+            for file in list(&staging)?.iter().filter(|file| file.extension().is_some_and(|extension| extension == LEASE)) {
+                read_names(file, &mut leased)?;
+            }
+        }
+        let mut referenced = keep.iter().map(|name| file_name(name)).collect();
+        for file in list(&self.root.join("references"))? {
+            read_names(&file, &mut referenced)?;
+        }
+        for path in [list(&self.root.join("layers"))?, list(&self.root.join("locks"))?].concat() {
+            let name = path.file_stem().unwrap_or_default().to_string_lossy();
+            if !leased.contains(fit::origin(&name)) && !referenced.contains(&*name) {
+                garbage.push(self.workshop.discard(&path)?);
+            }
+        }
+        Ok(garbage)
+    }
+}
+
+/// The file name for a digest.
+pub fn file_name(name: &str) -> String {
+    name.replace(':', "-")
+}
+
+/// The entries of a directory; none if it was removed.
+fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    let listed =
+        fs::read_dir(directory).and_then(|mut entries| entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path()))));
+    if_there(listed).map_err(at(directory))?;
+    Ok(paths)
+}
+
+/// Adds the layers that a lease or reference file lists, as file names.
+fn read_names(file: &Path, names: &mut BTreeSet<String>) -> io::Result<()> {
+    if_there(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name)))).map_err(at(file))
+}
+
+#[cfg(test)]
+mod tests;

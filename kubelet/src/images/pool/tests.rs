@@ -1,0 +1,130 @@
+//! Stores that share a pool.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::{
+    super::{
+        ImageRecord, ImageStore,
+        arrival::Arrival,
+        testing::{Tar, archive, digest},
+    },
+    *,
+};
+
+struct Cluster(tempfile::TempDir);
+
+impl Cluster {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn node(&self, name: &str) -> Arc<ImageStore> {
+        ImageStore::share_layers(&self.path(name), &self.path("shared")).unwrap();
+        Arc::new(ImageStore::open(&self.path(name)).unwrap())
+    }
+
+    fn layers(&self, pool: &str) -> usize {
+        list(&self.path(pool).join("layers")).unwrap().iter().filter(|path| path.is_dir()).count()
+    }
+}
+
+fn add(store: &Arc<ImageStore>, id: &str, layers: &[&[u8]]) -> io::Result<Arc<ImageRecord>> {
+    let arrival = Arrival::new(store, layers.iter().map(|layer| digest(layer)).collect());
+    layers.iter().try_for_each(|layer| arrival.unpack_stream(&digest(layer), *layer))?;
+    arrival.finish(ImageRecord { id: id.to_owned(), ..ImageRecord::default() })
+}
+
+#[test]
+fn a_layer_is_stored_once_and_freed_with_its_last_image() {
+    let cluster = Cluster::new();
+    let (a, b) = (cluster.node("a"), cluster.node("b"));
+    let (base, top) = (archive(&[("base", b"1")]), archive(&[("top", b"2")]));
+    add(&a, "one", &[&base, &top]).unwrap();
+    assert!(b.find("one").is_none(), "records are per node");
+    add(&b, "two", &[&base]).unwrap();
+    assert_eq!(["shared", "a", "b"].map(|pool| cluster.layers(pool)), [2, 0, 0]);
+    drop(b);
+    a.remove("one").unwrap();
+    assert_eq!(cluster.layers("shared"), 1, "a stopped node keeps its layers");
+    let b = cluster.node("b");
+    assert!(b.layer(&digest(&base)).join("base").is_file());
+    let pull = Arrival::new(&a, vec![digest(&base)]);
+    b.remove("two").unwrap();
+    assert!(pull.has(&digest(&base)), "another node's pull keeps it");
+    drop(pull);
+    assert_eq!(list(&cluster.path("shared/layers")).unwrap(), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn concurrent_pulls_unpack_a_layer_once() {
+    let cluster = Cluster::new();
+    let (layer, read) = (archive(&[("file", &[7; 1 << 20])]), AtomicUsize::new(0));
+    let pulls = ["a", "b", "c"].map(|node| Arrival::new(&cluster.node(node), vec![digest(&layer)]));
+    std::thread::scope(|scope| {
+        for pull in &pulls {
+            let counted = packed::observe(&layer[..], |bytes| _ = read.fetch_add(bytes.len(), Ordering::Relaxed));
+            scope.spawn(|| pull.unpack_stream(&digest(&layer), counted).unwrap());
+        }
+    });
+    assert_eq!(read.into_inner(), layer.len());
+}
+
+#[test]
+fn a_killed_or_paused_node_blocks_nothing() {
+    let cluster = Cluster::new();
+    let (node, layer) = (cluster.node("a"), archive(&[("file", b"whole")]));
+    // What a killed process leaves: an unlocked staging directory with a lease, and a layer that was never synced.
+    let (staging, unsynced) = (cluster.path("shared/downloads/killed"), node.layer(&digest(&layer)));
+    fs::create_dir_all(staging.join("half")).unwrap();
+    fs::write(staging.join("1.lease"), digest(&layer)).unwrap();
+    fs::create_dir(&unsynced).unwrap();
+    fs::write(Unpacked::file(&unsynced), "5").unwrap();
+    add(&cluster.node("b"), "image", &[&layer]).unwrap();
+    assert!(!staging.exists() && unsynced.join("file").is_file());
+
+    let path = cluster.path("shared/locks/paused");
+    let paused = File::create(&path).unwrap();
+    paused.lock().unwrap();
+    node.pool().unwrap().wait_for_turn("paused", &File::open(&path).unwrap(), Duration::from_millis(50)).unwrap();
+}
+
+#[test]
+fn a_store_with_its_own_layers_keeps_them() {
+    let cluster = Cluster::new();
+    let (old, new) = (archive(&[("old", b"1")]), archive(&[("new", b"2")]));
+    // The format of the first release.
+    let own = cluster.path("a/layers").join(file_name(&digest(&old)));
+    fs::create_dir_all(&own).unwrap();
+    fs::write(Unpacked::file(&own), "1").unwrap();
+    fs::create_dir(cluster.path("a/images")).unwrap();
+    let config = r#"{"env":[],"entrypoint":[],"cmd":["x"],"working_dir":"","user":"","stop_signal":""}"#;
+    let record = format!(r#"{{"id":"old","tags":[],"digests":[],"size":1,"layers":["{}"],"config":{config}}}"#, digest(&old));
+    fs::write(cluster.path("a/images/old.json"), record).unwrap();
+
+    let running = Arc::new(ImageStore::open(&cluster.path("a")).unwrap());
+    add(&cluster.node("a"), "new", &[&old, &new]).unwrap();
+    assert!(running.whole("old").is_some() && running.whole("new").is_some());
+    running.remove("old").unwrap();
+    assert_eq!(running.layer(&digest(&old)), own, "containers of the new image have it mounted");
+    assert_eq!((cluster.layers("a"), cluster.layers("shared")), (1, 1));
+    running.remove("new").unwrap();
+    assert_eq!((cluster.layers("a"), cluster.layers("shared")), (0, 0));
+}
+
+#[test]
+fn a_hard_link_to_a_lower_layer_is_resolved_for_each_image() {
+    let cluster = Cluster::new();
+    let node = cluster.node("a");
+    let top = Tar::new().hard_link("second", "etc/first").finish();
+    for contents in ["one", "two"] {
+        let image = add(&node, contents, &[&archive(&[("etc/first", contents.as_bytes())]), &top]).unwrap();
+        assert_eq!(fs::read_to_string(node.layer(&image.layers[1]).join("second")).unwrap(), contents);
+    }
+    let error = add(&node, "dangling", &[&top]).unwrap_err().to_string();
+    assert!(error.contains("second is a hard link to etc/first"), "{error}");
+}

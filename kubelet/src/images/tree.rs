@@ -1,0 +1,185 @@
+//! Operations on a directory tree that holds an image's files.
+//!
+//! Invariant: symbolic links in the tree are resolved relative to its root and never followed on the node.
+
+use std::{
+    collections::HashMap,
+    ffi::OsString,
+    fs::{self, Metadata, Permissions},
+    io,
+    os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink},
+    path::{Component, Path, PathBuf},
+};
+
+use nix::sys::stat::{Mode, SFlag, mknod};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+
+/// Symbolic links followed in one path: the kernel's limit.
+const LINKS_MAX: usize = 40;
+/// Extended attribute that makes overlayfs hide the same directory of lower layers.
+pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
+
+/// Adds `path` to an error's message; for `map_err`.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// An error about malformed input.
+pub fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
+}
+
+/// Normalises a path lexically and makes it relative to the root, at which `..` stops.
+pub fn clean(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => cleaned.push(name),
+            Component::ParentDir => drop(cleaned.pop()),
+            _ => {}
+        }
+    }
+    cleaned
+}
+
+/// Resolves the symbolic links in `path`, which need not exist. `read_link` and the result use paths relative to the root.
+pub fn resolve_with(path: &Path, read_link: impl Fn(&Path) -> Option<PathBuf>) -> io::Result<PathBuf> {
+    let reversed = |path: &Path| -> Vec<OsString> {
+        let steps = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
+        steps.rev().map(|part| part.as_os_str().to_owned()).collect()
+    };
+    let (mut remaining, mut resolved, mut links) = (reversed(path), PathBuf::new(), 0);
+    while let Some(name) = remaining.pop() {
+        if name == ".." {
+            resolved.pop();
+            continue;
+        }
+        resolved.push(name);
+        let Some(target) = read_link(&resolved) else { continue };
+        links += 1;
+        if links > LINKS_MAX {
+            return Err(invalid(format!("{}: too many levels of symbolic links", path.display())));
+        }
+        resolved.pop();
+        if target.is_absolute() {
+            resolved.clear();
+        }
+        remaining.extend(reversed(&target));
+    }
+    Ok(resolved)
+}
+
+/// Resolves `path` as a process with the root directory `root` would. The result is relative to `root`.
+pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
+    resolve_with(path, |prefix| fs::read_link(root.join(prefix)).ok())
+}
+
+/// Whether a file is an overlayfs whiteout: the character device 0/0.
+pub fn is_whiteout(metadata: &Metadata) -> bool {
+    metadata.mode() & SFlag::S_IFMT.bits() == SFlag::S_IFCHR.bits() && metadata.rdev() == 0
+}
+
+/// Creates a directory with mode 0755, regardless of the umask.
+pub fn create_directory(path: &Path) -> io::Result<()> {
+    fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755))).map_err(at(path))
+}
+
+/// A file's metadata.
+pub struct Attributes {
+    /// User and group ID.
+    pub owner: (u32, u32),
+    /// Permission bits; none for a symbolic link.
+    pub mode: Option<u32>,
+    /// Extended attributes.
+    pub xattrs: Vec<(OsString, Vec<u8>)>,
+    /// Modification time.
+    pub modified: Timespec,
+}
+
+impl Attributes {
+    fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
+        let mut xattrs = Vec::new();
+        for name in xattr::list(path).into_iter().flatten().filter(|name| name != "security.selinux") {
+            xattrs.extend(xattr::get(path, &name)?.map(|value| (name, value)));
+        }
+        Ok(Self {
+            owner: (metadata.uid(), metadata.gid()),
+            mode: (!metadata.is_symlink()).then(|| metadata.mode() & 0o7777),
+            xattrs,
+            modified: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() },
+        })
+    }
+
+    /// Sets them on a file. Extended attributes that the file or its file system cannot have are skipped.
+    pub fn apply(&self, path: &Path) -> io::Result<()> {
+        // First, because it clears the setuid bit and file capabilities.
+        lchown(path, Some(self.owner.0), Some(self.owner.1))?;
+        for (name, value) in &self.xattrs {
+            let Err(error) = xattr::set(path, name, value) else { continue };
+            let is_user = name.as_encoded_bytes().starts_with(b"user.");
+            match error.raw_os_error() {
+                Some(nix::libc::ENOTSUP) => {}
+                Some(nix::libc::EPERM) if is_user => {}
+                _ => return Err(io::Error::new(error.kind(), format!("set the attribute {}: {error}", name.display()))),
+            }
+        }
+        if let Some(mode) = self.mode {
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
+        }
+        set_modified(path, self.modified)
+    }
+}
+
+/// Sets the modification and access time, without following a symbolic link.
+pub fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
+    Ok(utimensat(CWD, path, &Timestamps { last_access: time, last_modification: time }, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// How [`duplicate`] treats files other than directories.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Files {
+    /// Copies them. Files that are hard links to each other remain so.
+    Copy,
+    /// Creates hard links to them.
+    Link,
+}
+
+/// Recreates the directory `from` at `to`, with all metadata.
+pub fn duplicate(from: &Path, to: &Path, files: Files) -> io::Result<()> {
+    let mut copies: HashMap<(u64, u64), PathBuf> = HashMap::new();
+    let (mut remaining, mut directories) = (vec![(from.to_owned(), to.to_owned())], Vec::new());
+    while let Some((from, to)) = remaining.pop() {
+        let metadata = from.symlink_metadata().map_err(at(&from))?;
+        let inode = (metadata.dev(), metadata.ino());
+        if metadata.is_dir() {
+            fs::create_dir(&to).map_err(at(&to))?;
+            for entry in fs::read_dir(&from).map_err(at(&from))? {
+                let entry = entry.map_err(at(&from))?;
+                remaining.push((entry.path(), to.join(entry.file_name())));
+            }
+            directories.push((to, Attributes::read(&from, &metadata).map_err(at(&from))?));
+        } else if files == Files::Link {
+            fs::hard_link(&from, &to).map_err(at(&to))?;
+        } else if let Some(copy) = copies.get(&inode) {
+            fs::hard_link(copy, &to).map_err(at(&to))?;
+        } else {
+            copy_file(&from, &to, &metadata).map_err(at(&to))?;
+            if metadata.nlink() > 1 {
+                copies.insert(inode, to);
+            }
+        }
+    }
+    // Last, because creating an entry changes its directory's time.
+    directories.iter().try_for_each(|(path, attributes)| attributes.apply(path).map_err(at(path)))
+}
+
+fn copy_file(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
+    if metadata.is_symlink() {
+        symlink(fs::read_link(from)?, to)?;
+    } else if metadata.is_file() {
+        fs::copy(from, to)?;
+    } else {
+        mknod(to, SFlag::from_bits_truncate(metadata.mode() & SFlag::S_IFMT.bits()), Mode::empty(), metadata.rdev())?;
+    }
+    Attributes::read(from, metadata)?.apply(to)
+}

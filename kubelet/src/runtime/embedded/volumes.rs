@@ -1,0 +1,99 @@
+//! Anonymous volumes for the paths that an image declares with `VOLUME`.
+//!
+//! As under containerd, each is a directory of one container, initialised from the image and deleted with the container.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::chown,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+use nix::mount::{MsFlags, mount};
+
+use crate::{
+    images::tree::{self, Files},
+    runtime::Mount,
+};
+
+/// The declared paths at which the pod mounts nothing, relative to the root. `/` and `/dev` belong to the runtime.
+pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
+    let mut paths: BTreeSet<PathBuf> = declared.iter().map(|path| tree::clean(Path::new(path))).collect();
+    for taken in mounts.iter().map(|mount| mount.container_path.as_path()).chain(["/", "/dev"].map(Path::new)) {
+        paths.remove(&tree::clean(taken));
+    }
+    paths
+}
+
+/// Creates volumes in `directory` from the mounted image at `root`. `owner` owns those whose path the image lacks.
+pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u32) -> Result<Vec<Mount>> {
+    let create = |number: usize, path: &Path| -> Result<Mount> {
+        fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        let (source, volume) = (root.join(tree::resolve(root, path)?), directory.join(number.to_string()));
+        match source.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => tree::duplicate(&source, &volume, Files::Copy)?,
+            Ok(_) => bail!("it is not a directory in the image"),
+            Err(_) => {
+                tree::create_directory(&volume)?;
+                chown(&volume, Some(owner), Some(owner)).map_err(tree::at(&volume))?;
+            }
+        }
+        Ok(Mount { host_path: volume, container_path: Path::new("/").join(path), ..Mount::default() })
+    };
+    let volumes = paths.iter().enumerate();
+    volumes
+        .map(|(number, path)| create(number, path).with_context(|| format!("create the image's volume /{}", path.display())))
+        .collect()
+}
+
+/// Bind-mounts volumes below `directory`: the root of a user namespace may be unable to enter the node's data directory.
+pub fn expose(volumes: &mut [Mount], directory: &Path) -> Result<()> {
+    for (number, volume) in volumes.iter_mut().enumerate() {
+        let at = directory.join(number.to_string());
+        fs::create_dir_all(&at).with_context(|| format!("create {}", at.display()))?;
+        mount(Some(&volume.host_path), &at, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+            .with_context(|| format!("mount {} at {}", volume.host_path.display(), at.display()))?;
+        volume.host_path = at;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_mount_of_the_pod_replaces_the_volume_at_the_same_path_only() {
+        let declared = ["/data/", "cache", "/cache", "/data/inner", "/"].map(str::to_owned);
+        let mounts = [Mount { container_path: "/data".into(), ..Mount::default() }];
+        assert_eq!(needed(&declared, &mounts), ["cache", "data/inner"].map(PathBuf::from).into());
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_volume_is_a_copy_of_the_images_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, volumes) = (directory.path().join("root"), directory.path().join("volumes"));
+        fs::create_dir_all(root.join("real")).unwrap();
+        fs::write(root.join("real/seed"), "seed").unwrap();
+        fs::hard_link(root.join("real/seed"), root.join("real/same")).unwrap();
+        symlink("/missing", root.join("real/link")).unwrap();
+        symlink("/real", root.join("data")).unwrap();
+        chown(root.join("real"), Some(999), Some(998)).unwrap();
+        fs::set_permissions(root.join("real"), PermissionsExt::from_mode(0o2770)).unwrap();
+        let mounts = create(&["absent", "data"].map(PathBuf::from).into(), &root, &volumes, 0).unwrap();
+        let stat = |path: &Path| path.metadata().map(|found| (found.uid(), found.gid(), found.mode() & 0o7777)).unwrap();
+        let data = &mounts[1].host_path;
+        assert_eq!([stat(&mounts[0].host_path), stat(data)], [(0, 0, 0o755), (999, 998, 0o2770)]);
+        fs::write(data.join("seed"), "changed").unwrap();
+        assert_eq!(
+            [data.join("same"), root.join("real/seed")].map(|file| fs::read_to_string(file).unwrap()),
+            ["changed", "seed"]
+        );
+        assert!(data.join("link").is_symlink());
+    }
+}
