@@ -99,6 +99,7 @@ fn start(paths: &Paths, shape: &Shape, registries: Option<&Path>) -> Result<(Pai
     namesake::check(paths)?;
     let is_new = !paths.shape().exists();
     let keys = provision::provision(paths, shape, registries, &lock)?;
+    super::images::share_layers(paths, shape)?;
     for node in shape.nodes() {
         trouble::start(paths, &node)?;
     }
