@@ -1,16 +1,27 @@
 //! What a local cluster consists of: pure arithmetic from a name and two numbers to nodes,
 //! addresses and the settings of each process.
 
+pub mod kubelet;
+mod request;
+mod settings;
+
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::PathBuf,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
     str::FromStr,
 };
 
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
+pub use self::{request::Request, settings::Settings};
+
+/// Longest name of a cluster; kind warns about longer ones.
+const NAME_MAX: usize = 50;
+/// Key of the label that marks a server, and of the taint that keeps pods off it.
+pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Most servers a local cluster may have: more slow every write and survive nothing more.
 pub const SERVERS_MAX: u8 = 7;
 /// Most agents a local cluster may have; their addresses begin at 101.
@@ -32,23 +43,23 @@ pub const LINK_ADDRESS: Ipv4Addr = Ipv4Addr::new(LINK_PREFIX[0], LINK_PREFIX[1],
 pub const LINK_NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x89, 0, 0, 0, 0, 0);
 /// Length of its prefix.
 pub const LINK_PREFIX_LENGTH_V6: u8 = 64;
-/// First address of the service network: the `kubernetes` Service.
+/// Address of the `kubernetes` Service in the default Service CIDR; see [`Shape::kubernetes_service`].
 pub const KUBERNETES_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
-/// Network of Services.
+/// Default CIDR of Services.
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
-/// Network of pods, cut into one range for each node.
+/// Default CIDR of pods, divided into one range for each node.
 pub const POD_CIDR: &str = "10.244.0.0/16";
 /// Network of Services' IPv6 addresses, in clusters that have them; the same as kind's.
 pub const SERVICE_CIDR_V6: &str = "fd00:10:96::/112";
 /// Network of pods' IPv6 addresses, in clusters that have them; the same as kind's.
 pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
-/// Address of the cluster's DNS server.
+/// Address of the cluster DNS in the default Service CIDR; see [`Shape::cluster_dns`].
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
 /// Port on the link where nodes find the way to registries outside.
 pub const EGRESS_PORT: u16 = 3128;
-/// Domain of the cluster's names.
+/// Default DNS domain of a cluster.
 pub const CLUSTER_DOMAIN: &str = "cluster.local";
 
 /// Which addresses nodes, pods and Services have. The words are kind's.
@@ -94,7 +105,7 @@ impl FromStr for IpFamily {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Store, API server, controllers, scheduler, and a node with the control-plane taint.
+    /// Store, API server, controllers, scheduler, and a node that has the control-plane taint unless it is the only one.
     Server,
     /// A node for work.
     Agent,
@@ -144,6 +155,13 @@ pub struct Mount {
     pub receives_mounts: bool,
 }
 
+/// The host path that a node with these mounts sees as `path`, if a mount provides it. The innermost mount wins.
+#[must_use]
+pub fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
+    let mount = mounts.iter().filter(|mount| path.starts_with(&mount.to)).max_by_key(|mount| mount.to.components().count())?;
+    Some(mount.from.components().chain(path.strip_prefix(&mount.to).ok()?.components()).collect())
+}
+
 /// The root file system of a cluster's nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -155,27 +173,46 @@ pub enum NodeRoot {
     Private,
 }
 
-/// A TCP port of the host that leads to a node.
+/// A port of the host that is forwarded to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMapping {
-    /// Address of the host that is listened on.
-    pub listen: Ipv4Addr,
+    /// Listen address on the host.
+    pub listen: IpAddr,
     /// Port of the host.
     pub host: u16,
     /// Port of the node.
     pub node: u16,
+    /// UDP instead of TCP.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub udp: bool,
+    /// Whether the user left the host port open. `host` is 0 until the cluster is created, and fixed from then on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub any_host_port: bool,
 }
 
-/// What a node has beside what its role gives it.
+/// Settings of one node, in addition to those of its role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extras {
-    /// Labels that it registers with.
+    /// Labels of the Node object.
     pub labels: BTreeMap<String, String>,
-    /// What it sees of the host at other places.
+    /// Directories and files of the host that the node sees.
     pub mounts: Vec<Mount>,
-    /// Ports of the host that lead to it.
+    /// Ports of the host that are forwarded to the node.
     pub ports: Vec<PortMapping>,
+    /// Taints that the node registers with, each `KEY=VALUE:EFFECT`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub taints: Vec<String>,
+    /// Whether a server registers without the control-plane taint.
+    #[serde(skip_serializing_if = "is_default")]
+    pub schedulable: bool,
+    /// KubeletConfiguration fields that override the defaults in the node's first `kubelet.yaml`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kubelet: Map<String, Value>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// A local cluster.
@@ -187,7 +224,7 @@ pub struct Shape {
     pub servers: u8,
     /// Number of agents.
     pub agents: u8,
-    /// Port on 127.0.0.1 that leads to a ready API server.
+    /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// Which addresses it has.
     #[serde(default)]
@@ -201,6 +238,9 @@ pub struct Shape {
     /// The root file system of the nodes.
     #[serde(default)]
     pub node_root: NodeRoot,
+    /// Cluster-wide settings from a configuration file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub settings: Settings,
 }
 
 /// Name of a role's node; numbers begin at 1.
@@ -214,9 +254,11 @@ pub fn node_name(role: Role, number: u8) -> String {
 
 /// Checks the name of a cluster, which is part of paths and of control groups; the error says what it may be.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if name.is_empty() || name.len() > 20 || !name.chars().all(legal) || name.starts_with('-') {
-        return Err(format!("--name {name:?}: 1 to 20 lower-case letters, digits and dashes, no dash first"));
+    let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
+    if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(legal) || name.starts_with(['-', '.']) {
+        return Err(format!(
+            "--name {name:?}: 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, no dash or dot first"
+        ));
     }
     Ok(())
 }
@@ -234,19 +276,75 @@ impl Shape {
             extras: BTreeMap::new(),
             offline: false,
             node_root: NodeRoot::Private,
+            settings: Settings::default(),
         }
     }
 
     /// CIDRs of pods, separated by a comma.
     #[must_use]
     pub fn pod_cidrs(&self) -> String {
-        self.ip_family.networks(POD_CIDR, POD_CIDR_V6)
+        self.ip_family.networks(&self.settings.pod_cidr, &self.settings.pod_cidr_v6)
     }
 
     /// CIDRs of Services, separated by a comma.
     #[must_use]
     pub fn service_cidrs(&self) -> String {
-        self.ip_family.networks(SERVICE_CIDR, SERVICE_CIDR_V6)
+        self.ip_family.networks(&self.settings.service_cidr, &self.settings.service_cidr_v6)
+    }
+
+    /// Address of the `kubernetes` Service: the first of the Service CIDR.
+    #[must_use]
+    pub fn kubernetes_service(&self) -> Ipv4Addr {
+        self.settings.service_address(1).unwrap_or(KUBERNETES_SERVICE)
+    }
+
+    /// Address of the cluster DNS: the tenth of the Service CIDR, as with kubeadm.
+    #[must_use]
+    pub fn cluster_dns(&self) -> Ipv4Addr {
+        self.settings.service_address(10).unwrap_or(CLUSTER_DNS)
+    }
+
+    /// Where clients on the host reach the API.
+    #[must_use]
+    pub fn api_endpoint(&self) -> SocketAddr {
+        let address = match self.settings.api_address {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+            address => address,
+        };
+        SocketAddr::new(address, self.port)
+    }
+
+    /// Whether the cluster is one server and nothing else.
+    #[must_use]
+    pub fn is_single_node(&self) -> bool {
+        (self.servers, self.agents) == (1, 0)
+    }
+
+    /// Taints that a node registers with, each `KEY=VALUE:EFFECT`. As in kind, a single node never has the control-plane taint.
+    #[must_use]
+    pub fn taints(&self, node: &Node) -> Vec<String> {
+        let Extras { mut taints, schedulable, .. } = self.extras(&node.name);
+        let control_plane = format!("{CONTROL_PLANE}=:NoSchedule");
+        if self.is_single_node() {
+            taints.retain(|taint| *taint != control_plane);
+        } else if node.role == Role::Server && !schedulable && !taints.contains(&control_plane) {
+            taints.insert(0, control_plane);
+        }
+        taints
+    }
+
+    /// Labels that a node has in addition to those that its kubelet derives from the machine.
+    #[must_use]
+    pub fn labels(&self, node: &Node) -> BTreeMap<String, String> {
+        let mut labels = self.extras(&node.name).labels;
+        if node.role == Role::Server {
+            labels.entry(CONTROL_PLANE.to_owned()).or_default();
+            if !self.is_single_node() {
+                labels.entry("node.kubernetes.io/exclude-from-external-load-balancers".to_owned()).or_default();
+            }
+        }
+        labels
     }
 
     /// Checks a shape, all mistakes at once.
@@ -348,6 +446,22 @@ mod tests {
     #[test]
     fn initial_cluster_names_every_server() {
         assert_eq!(shape(2, 1).initial_cluster(), "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380");
+    }
+
+    #[test]
+    fn a_single_node_runs_pods_and_keeps_its_role() {
+        let (single, pair) = (shape(1, 0), shape(1, 1));
+        let server = &single.nodes()[0];
+        assert!(single.taints(server).is_empty());
+        assert_eq!(single.labels(server).into_keys().collect::<Vec<_>>(), [CONTROL_PLANE]);
+        assert_eq!(pair.taints(server), ["node-role.kubernetes.io/control-plane=:NoSchedule"]);
+        assert!(pair.taints(&pair.nodes()[1]).is_empty());
+    }
+
+    #[test]
+    fn names_may_be_long_and_have_dots() {
+        assert_eq!(check_name("integration-tests-for-k8s-v1.36.0"), Ok(()));
+        assert!([".hidden", &"a".repeat(NAME_MAX + 1)].iter().all(|name| check_name(name).is_err()));
     }
 
     #[test]

@@ -1,63 +1,122 @@
 //! `kontiki up`.
 
-use std::path::PathBuf;
+mod server_flags;
 
-use anyhow::{Context, Result};
-use kontiki_deploy::{
-    kind_config::{self, Wanted},
-    local::{preflight, up},
-    shape::{IpFamily, Shape},
+use std::{
+    io::Read,
+    net::SocketAddr,
+    path::{Path, PathBuf},
 };
 
-/// Flags.
+use anyhow::{Context, Result};
+use clap::builder::BoolishValueParser;
+use kontiki_deploy::{
+    kind_config::{self, Wanted, yaml},
+    local::{
+        paths::Paths,
+        preflight,
+        provision::{RegistrySources, inputs},
+        up,
+    },
+    shape::{IpFamily, Request, Shape},
+};
+
+/// Flags. For an existing cluster, a flag that is not given has the value that the cluster was created with.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Name of the cluster: kontiki, if nothing says otherwise
+    /// Name of the cluster; an existing one starts with its stored settings [default: kontiki]
     #[arg(long, env = "KONTIKI_NAME")]
     name: Option<String>,
-    /// Number of servers, 3 by default; an odd one survives the most
+    /// Number of servers; an odd number tolerates the most failures [default: 3]
     #[arg(long, env = "KONTIKI_SERVERS")]
     servers: Option<u8>,
-    /// Number of agents, 2 by default
+    /// Number of agents [default: 2]
     #[arg(long, env = "KONTIKI_AGENTS")]
     agents: Option<u8>,
     /// Addresses of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
     #[arg(long, env = "KONTIKI_IP_FAMILY")]
     ip_family: Option<IpFamily>,
-    /// Cluster configuration of kind (kind.x-k8s.io/v1alpha4): nodes, their labels, mounts and ports, families of addresses
-    #[arg(long = "config", conflicts_with_all = ["servers", "agents"])]
+    /// Cluster configuration of kind (kind.x-k8s.io/v1alpha4); - reads standard input
+    #[arg(long = "config", value_name = "FILE", conflicts_with_all = ["servers", "agents"])]
     kind_config: Option<PathBuf>,
-    /// File with mirrors of registries for the nodes
-    #[arg(long, env = "KONTIKI_REGISTRIES")]
+    /// Registry mirrors and credentials for the nodes: a registries.yaml of k3s
+    #[arg(long, value_name = "FILE", env = "KONTIKI_REGISTRIES")]
     registries: Option<PathBuf>,
-    /// Port on 127.0.0.1 that leads to a ready API server, 6443 by default
+    /// Port of the API on this machine [default: 6443]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
     /// Cut pods off from everything outside the cluster; image pulls still work
-    #[arg(long, env = "KONTIKI_OFFLINE")]
-    offline: bool,
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new(),
+        hide_possible_values = true,
+        env = "KONTIKI_OFFLINE"
+    )]
+    offline: Option<bool>,
 }
 
-/// Starts the cluster, or finds it running, and returns when every node is Ready.
+/// Validates every input, starts the cluster or finds it running, and returns when every node is Ready.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    let mut registries = RegistrySources::default();
+    let file = arguments.kind_config.as_deref().map(|path| read_config(path, &mut registries)).transpose()?;
+    if let Some(path) = &arguments.registries {
+        registries.set_file(path)?;
+    }
     preflight::check()?;
-    up::run(&shape(arguments)?, arguments.registries.as_deref())
+    let name = arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
+    let shape = inputs::resolve(&Paths::new(name)?, request(arguments, file.as_ref()), &registries)?;
+    for note in inputs::create_host_paths(&shape)? {
+        eprintln!("note: {note}");
+    }
+    up::run(&shape, Some(&registries))?;
+    print_allocated_ports(&shape);
+    Ok(())
 }
 
-/// A flag wins over the file, and the file over the defaults.
-fn shape(arguments: &Arguments) -> Result<Shape> {
-    let wanted = match &arguments.kind_config {
-        Some(path) => {
-            let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-            kind_config::parse(&text).with_context(|| path.display().to_string())?
-        }
-        None => Wanted { servers: arguments.servers.unwrap_or(3), agents: arguments.agents.unwrap_or(2), ..Wanted::default() },
+/// Reads and validates a kind configuration, and prints its notes.
+fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<Wanted> {
+    let (name, contents) = if path == Path::new("-") {
+        let mut contents = Vec::new();
+        ("standard input".to_owned(), std::io::stdin().read_to_end(&mut contents).map(|_| contents))
+    } else {
+        (path.display().to_string(), std::fs::read(path))
     };
-    let name = arguments.name.clone().or(wanted.name).unwrap_or_else(|| "kontiki".to_owned());
-    Ok(Shape {
-        ip_family: arguments.ip_family.unwrap_or(wanted.ip_family),
-        extras: wanted.extras,
+    let contents = contents.with_context(|| format!("read {name}"))?;
+    let mut parse = || {
+        let wanted = kind_config::parse(&yaml::decode(&contents)?)?;
+        server_flags::validate(&wanted)?;
+        registries.set_kind(wanted.registries.clone())?;
+        anyhow::Ok(wanted)
+    };
+    let wanted = parse().with_context(|| name.clone())?;
+    for note in &wanted.notes {
+        eprintln!("note: {name}: {note}");
+    }
+    Ok(wanted)
+}
+
+/// A flag overrides the file.
+fn request(arguments: &Arguments, file: Option<&Wanted>) -> Request {
+    let file = file.map(Wanted::request).unwrap_or_default();
+    Request {
+        servers: arguments.servers.or(file.servers),
+        agents: arguments.agents.or(file.agents),
+        port: arguments.port.or(file.port),
+        ip_family: arguments.ip_family.or(file.ip_family),
         offline: arguments.offline,
-        ..Shape::new(&name, wanted.servers, wanted.agents, arguments.port.or(wanted.port).unwrap_or(6443))
-    })
+        ..file
+    }
+}
+
+fn print_allocated_ports(shape: &Shape) {
+    for (node, extras) in &shape.extras {
+        for port in extras.ports.iter().filter(|port| port.any_host_port) {
+            let protocol = if port.udp { "udp" } else { "tcp" };
+            println!("port {}/{protocol} of {node} is at {}", port.node, SocketAddr::new(port.listen, port.host));
+        }
+    }
 }

@@ -1,16 +1,54 @@
-//! API objects that `kontiki up` creates once the nodes are Ready.
+//! API objects and node labels that `kontiki up` creates once the nodes are Ready.
 
 use anyhow::{Context, Result};
-use kontiki_api::resources::STORAGE_CLASSES;
-use kontiki_client::ListParams;
+use kontiki_api::resources::{NODES, STORAGE_CLASSES};
+use kontiki_client::{ListParams, Patch};
 use serde_json::{Value, json};
 
 use super::{forwarder::services, link, paths::Paths};
 use crate::shape::Shape;
 
-/// Creates the objects that are missing.
+/// Creates the objects and labels that are missing.
 pub(super) fn apply(paths: &Paths, shape: &Shape) -> Result<()> {
+    label_nodes(paths, shape)?;
     offer_storage(paths, shape)
+}
+
+/// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own node.
+/// <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>
+pub(super) fn needs_administrator(label: &str) -> bool {
+    let Some((prefix, _)) = label.split_once('/') else { return false };
+    let within = |domain: &str| prefix.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    let is_allowed = within("node.kubernetes.io")
+        || within("kubelet.kubernetes.io")
+        || matches!(
+            label,
+            "topology.kubernetes.io/region"
+                | "topology.kubernetes.io/zone"
+                | "kubernetes.io/hostname"
+                | "kubernetes.io/os"
+                | "kubernetes.io/arch"
+        );
+    (within("kubernetes.io") || within("k8s.io")) && !is_allowed
+}
+
+/// Adds the labels that kubelets cannot register with. A value that the user has changed since is kept.
+fn label_nodes(paths: &Paths, shape: &Shape) -> Result<()> {
+    let (client, shape) = (services::client(paths, shape)?, shape.clone());
+    let labelled = link::inside(&paths.link(), async move |_| {
+        for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
+            let metadata = &object["metadata"];
+            let Some(node) = metadata["name"].as_str().and_then(|name| shape.node(name)) else { continue };
+            let mut missing = shape.labels(&node);
+            missing.retain(|key, _| needs_administrator(key) && metadata["labels"].get(key).is_none());
+            if !missing.is_empty() {
+                let patch = Patch::Merge(json!({ "metadata": { "labels": missing } }));
+                client.patch::<Value>(NODES, "", &node.name, None, patch).await?;
+            }
+        }
+        Ok(())
+    });
+    labelled.context("label the nodes")
 }
 
 /// Claims get folders of their pod's node where the cluster has no class of storage yet, as in kind and minikube, whose

@@ -97,27 +97,36 @@ fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 /// Ports of the host, and where each leads.
-pub struct Listeners(Vec<(TcpListener, Target)>);
+pub struct Listeners {
+    tcp: Vec<(TcpListener, Target)>,
+    udp: Vec<(std::net::UdpSocket, SocketAddr)>,
+}
 
-/// Takes the API's port on 127.0.0.1, and those that the shape leads to single nodes. Fails if one is taken.
+/// Binds the API's port and the ports that are mapped to single nodes. Fails if one is in use.
 pub fn listen(shape: &Shape) -> Result<Listeners> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, shape.port));
+    let address = SocketAddr::from((shape.settings.api_address, shape.port));
     let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
-    let mut listeners = vec![(api, Target::Api)];
+    let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
     for node in shape.nodes() {
         for port in shape.extras(&node.name).ports {
             let address = SocketAddr::from((port.listen, port.host));
-            let listener = listen_at(address).with_context(|| format!("listen on {address} for {}", node.name))?;
-            listeners.push((listener, Target::Node(SocketAddr::from((node.address, port.node)))));
+            let target = SocketAddr::from((node.address, port.node));
+            let context = || format!("listen on {address}{} for {}", if port.udp { " (UDP)" } else { "" }, node.name);
+            if port.udp {
+                listeners.udp.push((datagrams::bind(address).with_context(context)?, target));
+            } else {
+                listeners.tcp.push((listen_at(address).with_context(context)?, Target::Node(target)));
+            }
         }
     }
-    Ok(Listeners(listeners))
+    Ok(listeners)
 }
 
 /// Starts forwarding.
 pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
+    let mapped = listeners.udp.into_iter().map(|(socket, node)| Door::to_node(socket, node, cancel.clone())).collect();
     let (entrances_sender, entrances) = watch::channel(Entrances::default());
     let (path, shape, paths, stop) = (paths.link(), shape.clone(), paths.clone(), cancel.clone());
     let (known, places) = (entrances.clone(), Arc::new(Places::of(&paths, &shape)));
@@ -129,7 +138,7 @@ pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &Cancel
                 follow.await;
                 anyhow::Ok(())
             };
-            let datagrams = datagrams::serve(doors, Arc::clone(&places), known.clone(), stop.clone());
+            let datagrams = datagrams::serve(mapped, doors, Arc::clone(&places), known.clone(), stop.clone());
             let connections = connect_all(&paths, &shape, &places, receiver, known, stop.clone());
             tokio::try_join!(connections, datagrams, follow).map(|_| ())
         });
@@ -138,7 +147,7 @@ pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &Cancel
         }
     });
     let begin = |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
-    let mut tasks: Vec<_> = listeners.0.into_iter().map(begin).collect();
+    let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
     tasks.extend([
         link,
         tokio::spawn(listen_for_services(entrances, Inward { connections: sender, doors: doors_sender }, cancel.clone())),

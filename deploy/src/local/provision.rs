@@ -1,5 +1,8 @@
 //! Writes a cluster's shape, keys and settings; finds and keeps what is already there.
 
+pub mod inputs;
+mod registries;
+
 use std::{
     fs,
     io::ErrorKind,
@@ -11,14 +14,12 @@ use anyhow::{Context, Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
-use super::{egress, lock::Lock, paths::Paths};
+pub use self::registries::RegistrySources;
+use super::{addons, egress, lock::Lock, paths::Paths};
 use crate::{
     files::{PUBLIC, SECRET, write_atomically},
     pki::{Authority, Leaf, Pair, service_account_key},
-    shape::{
-        API_PORT, CLUSTER_DNS, CLUSTER_DOMAIN, KUBELET_PORT, KUBERNETES_SERVICE, LINK_ADDRESS, Node, Role, STORE_CLIENT_PORT,
-        STORE_PEER_PORT, Shape,
-    },
+    shape::{API_PORT, KUBELET_PORT, LINK_ADDRESS, Node, Role, STORE_CLIENT_PORT, STORE_PEER_PORT, Shape, kubelet},
 };
 
 /// Reads the shape that [`provision`] wrote.
@@ -33,29 +34,14 @@ pub fn read_shape(paths: &Paths) -> Result<Shape> {
     serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
 }
 
-/// Writes everything that the nodes of `shape` need, and returns the administrator's certificate
-/// with the authority's. `registries` names the file with the nodes' mirrors; without it the nodes keep theirs. Keys that exist are kept:
-/// two that make them at once would leave some of one and some of the other, so only who has the lock may.
-pub fn provision(paths: &Paths, shape: &Shape, registries: Option<&Path>, _held: &Lock) -> Result<(Pair, String)> {
-    if paths.shape().exists() {
-        let before = read_shape(paths)?;
-        if before != *shape {
-            let others = if before.ip_family != shape.ip_family {
-                ", and other families of addresses"
-            } else if before.extras != shape.extras {
-                ", and other labels, mounts or ports of its nodes"
-            } else {
-                ""
-            };
-            bail!(
-                "cluster {0} exists with {1} servers, {2} agents and port {3}{4}: `kontiki down --name {0}` removes it, or choose another --name",
-                shape.name,
-                before.servers,
-                before.agents,
-                before.port,
-                others,
-            );
-        }
+/// Writes everything that the nodes of `shape` need, and returns the administrator's certificate and the CA's. Without
+/// `registries` the nodes keep their registry settings. Existing keys are kept; the lock prevents two callers from each
+/// generating some of them.
+pub fn provision(paths: &Paths, shape: &Shape, registries: Option<&RegistrySources>, _held: &Lock) -> Result<(Pair, String)> {
+    if let Some(stored) = inputs::stored_shape(paths)? {
+        inputs::check_existing(paths, &stored, shape)?;
+    } else {
+        remove_leftovers(paths, shape)?;
     }
     let authorities = Authorities {
         cluster: Authority::read_or_generate(&paths.pki(), "ca", "kubernetes")?,
@@ -67,46 +53,29 @@ pub fn provision(paths: &Paths, shape: &Shape, registries: Option<&Path>, _held:
     leaf(&paths.pki(), "store-client", &authorities.store, &Leaf { common_name: "store-client", ..Leaf::default() })?;
     let administrator = Leaf { common_name: "kubernetes-admin", organizations: &["system:masters"], ..Leaf::default() };
     let administrator = leaf(&paths.pki(), "admin", &authorities.cluster, &administrator)?;
-    let mirrors = match registries {
-        Some(path) => Some(fs::read(path).with_context(|| format!("read {}", path.display()))?),
-        None => None,
-    };
     for node in shape.nodes() {
         provision_node(paths, shape, &node, &authorities, &service_account)?;
         if node.role == Role::Server {
             write_atomically(&paths.node_etc(&node.name).join(ENCRYPTION), encryption.as_bytes(), SECRET)?;
         }
-        let file = paths.node_etc(&node.name).join("registries.yaml");
-        match &mirrors {
-            Some(mirrors) => write_atomically(&file, mirrors, PUBLIC)?,
-            None if file.exists() => {}
-            None => write_atomically(&file, b"mirrors: {}\n", PUBLIC)?,
-        }
+        registries::provision(paths, &node.name, registries)?;
     }
     write_json(&paths.shape(), &serde_json::to_value(shape)?)?;
     Ok((administrator, authorities.cluster.certificate().to_owned()))
 }
 
-/// What the kubelets of a local cluster are set to do until the user says otherwise.
-const KUBELET_CONFIG: &str = "\
-# Settings of this node's kubelet: https://kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1/
-# They count from the next start of the node: kontiki node stop, kontiki node start.
-apiVersion: kubelet.config.k8s.io/v1beta1
-kind: KubeletConfiguration
-# `kontiki node stop` lets pods end in order within this time; the last part of it is for critical pods.
-shutdownGracePeriod: 20s
-shutdownGracePeriodCriticalPods: 5s
-# The disk is the host's, and full for reasons that no pod can mend: none is evicted and no image removed for it. On a
-# machine of its own a node has the defaults (nodefs.available: 10%, imagefs.available: 15%, images from 85% on).
-evictionHard:
-  memory.available: 100Mi
-  nodefs.available: 0%
-  nodefs.inodesFree: 0%
-  imagefs.available: 0%
-  imagefs.inodesFree: 0%
-imageGCHighThresholdPercent: 100
-# Pods that are files in this folder run whatever the API says.
-";
+/// Removes the write-once files of a cluster that never started: they may be derived from another configuration.
+fn remove_leftovers(paths: &Paths, shape: &Shape) -> Result<()> {
+    for node in shape.nodes() {
+        let etc = paths.node_etc(&node.name);
+        for path in [paths.kubelet_config(&node.name), etc.join("apiserver.key")].into_iter().chain(registries::files(&etc)) {
+            if path.exists() {
+                fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+            }
+        }
+    }
+    Ok(())
+}
 
 struct Authorities {
     cluster: Authority,
@@ -122,7 +91,8 @@ fn service_account_files(folder: &Path) -> Result<(String, String)> {
         write_atomically(&public, public_key.as_bytes(), PUBLIC)?;
         write_atomically(&private, key.as_bytes(), SECRET)?;
     }
-    Ok((fs::read_to_string(&private)?, fs::read_to_string(&public)?))
+    let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+    Ok((read(&private)?, read(&public)?))
 }
 
 /// Name of the file that says how objects lie in the store.
@@ -176,13 +146,14 @@ fn provision_node(
     let user = format!("system:node:{}", node.name);
     let kubelet = Leaf { common_name: &user, organizations: &["system:nodes"], dns_names: &names, addresses: &own };
     leaf(&folder, "kubelet", &authorities.cluster, &kubelet)?;
-    write_atomically(&folder.join("resolv.conf"), egress::resolv_conf(shape).as_bytes(), PUBLIC)?;
+    let resolv_conf = shape.settings.with_dns_search(egress::resolv_conf(shape));
+    write_atomically(&folder.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
     write_yaml(&folder.join("agent.yaml"), &agent_settings(paths, shape, node))?;
-    let (kubelet, manifests) = (paths.kubelet_config(&node.name), folder.join("manifests"));
+    let (kubelet_config, manifests) = (paths.kubelet_config(&node.name), folder.join("manifests"));
     fs::create_dir_all(&manifests).with_context(|| format!("make {}", manifests.display()))?;
-    if !kubelet.exists() {
-        let settings = format!("{KUBELET_CONFIG}staticPodPath: {}\n", manifests.display());
-        write_atomically(&kubelet, settings.as_bytes(), PUBLIC)?;
+    if !kubelet_config.exists() {
+        let settings = kubelet::render(&shape.extras(&node.name).kubelet, &manifests)?;
+        write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;
     }
     if node.role == Role::Agent {
         return Ok(());
@@ -201,23 +172,37 @@ fn provision_node(
     write_atomically(&folder.join("store-ca.crt"), authorities.store.certificate().as_bytes(), PUBLIC)?;
     let member = Leaf { common_name: &node.name, organizations: &[], dns_names: &names, addresses: &own };
     leaf(&folder, "store", &authorities.store, &member)?;
-    let serving = Leaf {
-        common_name: "kube-apiserver",
-        organizations: &[],
-        dns_names: &api_names(&node.name),
-        addresses: &[own.as_slice(), &[IpAddr::V4(KUBERNETES_SERVICE), IpAddr::V4(LINK_ADDRESS)]].concat(),
-    };
+    let (dns_names, addresses) = api_sans(shape, node, &own);
+    let serving = Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses };
+    create_audit_directory(paths, shape, node)?;
     leaf(&folder, "apiserver", &authorities.cluster, &serving)?;
     write_atomically(&folder.join("service-account.key"), service_account.0.as_bytes(), SECRET)?;
     write_atomically(&folder.join("service-account.pub"), service_account.1.as_bytes(), PUBLIC)?;
     write_yaml(&folder.join("server.yaml"), &server_settings(paths, shape, node))
 }
 
-/// Names that clients inside and outside the cluster know an API server by.
-fn api_names(node: &str) -> Vec<String> {
-    let service = ["kubernetes", "kubernetes.default", "kubernetes.default.svc"];
-    let qualified = format!("kubernetes.default.svc.{CLUSTER_DOMAIN}");
-    service.into_iter().chain([qualified.as_str(), "localhost", node]).map(str::to_owned).collect()
+/// Subject alternative names of an API server's certificate. `own` are the node's addresses.
+fn api_sans(shape: &Shape, node: &Node, own: &[IpAddr]) -> (Vec<String>, Vec<IpAddr>) {
+    let qualified = format!("kubernetes.default.svc.{}", shape.settings.dns_domain);
+    let names = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", &qualified, "localhost", &node.name];
+    let mut names = names.map(str::to_owned).to_vec();
+    let mut addresses = [own, &[shape.kubernetes_service().into(), LINK_ADDRESS.into()]].concat();
+    for san in [shape.api_endpoint().ip().to_string()].iter().chain(&shape.settings.cert_sans) {
+        match san.parse() {
+            Ok(address) if !addresses.contains(&address) => addresses.push(address),
+            Err(_) if !names.contains(san) => names.push(san.clone()),
+            _ => {}
+        }
+    }
+    (names, addresses)
+}
+
+/// Creates the directory of an audit log below the node's `/var/log`, which the API server does not create.
+fn create_audit_directory(paths: &Paths, shape: &Shape, node: &Node) -> Result<()> {
+    let log = shape.settings.server_flags.get("audit-log-path").map(Path::new);
+    let Some(below) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else { return Ok(()) };
+    let directory = paths.pod_logs(&node.name).join(below);
+    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))
 }
 
 fn hosts(shape: &Shape) -> String {
@@ -253,26 +238,22 @@ fn server_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
         "encryption-provider-config-automatic-reload": true,
         "service-cluster-ip-range": shape.service_cidrs(),
         "cluster-cidr": shape.pod_cidrs(),
-        "cluster-domain": CLUSTER_DOMAIN,
+        "cluster-domain": shape.settings.dns_domain,
     });
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
+    }
+    for (flag, value) in &shape.settings.server_flags {
+        settings[flag] = json!(value);
     }
     settings
 }
 
 fn agent_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
     let etc = paths.node_etc(&node.name);
-    let (labels, taints) = match node.role {
-        // Its role is no label that a node may give itself: the controllers do, by the taint.
-        Role::Server => {
-            ("node.kubernetes.io/exclude-from-external-load-balancers=", "node-role.kubernetes.io/control-plane=:NoSchedule")
-        }
-        Role::Agent => ("", ""),
-    };
     let addresses: Vec<String> = shape.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
-    let own = shape.extras(&node.name).labels.into_iter().map(|(key, value)| format!("{key}={value}"));
-    let labels: Vec<String> = Some(labels.to_owned()).filter(|labels| !labels.is_empty()).into_iter().chain(own).collect();
+    let labels = shape.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
+    let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
     json!({
         "node-name": node.name,
         "node-ip": addresses.join(","),
@@ -284,15 +265,15 @@ fn agent_settings(paths: &Paths, shape: &Shape, node: &Node) -> Value {
         "cert-file": etc.join("kubelet.crt"),
         "key-file": etc.join("kubelet.key"),
         "node-labels": labels.join(","),
-        "register-with-taints": taints,
-        "cluster-dns": CLUSTER_DNS,
+        "register-with-taints": shape.taints(node).join(","),
+        "cluster-dns": shape.cluster_dns(),
         "cluster-cidr": shape.pod_cidrs(),
-        "cluster-domain": CLUSTER_DOMAIN,
         "loopback-load-balancer-cidr": super::forwarder::load_balancer::Range { api_port: shape.port }.cidr(),
+        "cluster-domain": shape.settings.dns_domain,
         "port": KUBELET_PORT,
         "resolv-conf": etc.join("resolv.conf"),
         "kubelet-config": paths.kubelet_config(&node.name),
-        "registries-file": etc.join("registries.yaml"),
+        "registries-file": etc.join(registries::FILE),
         "image-proxy": egress::image_proxy(),
     })
 }

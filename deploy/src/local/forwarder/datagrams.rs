@@ -1,6 +1,6 @@
-//! Datagrams on their way from this machine to a Service, and the answers.
+//! Datagrams on their way from this machine to a Service or a node, and the responses.
 //!
-//! In: sockets of the host's namespace, one for each UDP port of a Service. Each client has a socket of its own within the
+//! In: sockets of the host's namespace, one for each UDP port of a Service or port mapping. Each client has a socket of its own within the
 //! cluster while something is said, so that answers find back. All of this runs on the link's thread: a socket belongs to the
 //! namespace in which it was made.
 
@@ -40,25 +40,41 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct Door {
     socket: std::net::UdpSocket,
     node_port: u16,
+    /// The node of a port mapping; a Service is reached through any node.
+    node: Option<SocketAddr>,
     stop: CancellationToken,
+}
+
+/// Binds a non-blocking socket in the calling thread's network namespace.
+pub fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = std::net::UdpSocket::bind(address)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
 }
 
 impl Door {
     /// Takes the port until `stop`.
     pub fn open(address: SocketAddr, node_port: u16, stop: CancellationToken) -> io::Result<Self> {
-        let socket = std::net::UdpSocket::bind(address)?;
-        socket.set_nonblocking(true)?;
-        Ok(Self { socket, node_port, stop })
+        Ok(Self { socket: bind(address)?, node_port, node: None, stop })
+    }
+
+    /// Forwards a socket from [`bind`] to one node until `stop`.
+    pub fn to_node(socket: std::net::UdpSocket, node: SocketAddr, stop: CancellationToken) -> Self {
+        Self { socket, node_port: node.port(), node: Some(node), stop }
     }
 }
 
-/// Serves doors until `cancel`.
+/// Serves the `mapped` ports, and those of Services as they arrive, until `cancel`.
 pub(super) async fn serve(
+    mapped: Vec<Door>,
     mut doors: mpsc::Receiver<Door>,
     places: Arc<Places>,
     entrances: watch::Receiver<Entrances>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    for door in mapped {
+        tokio::spawn(lead(door, Arc::clone(&places), entrances.clone()));
+    }
     while let Some(door) = tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None } {
         tokio::spawn(lead(door, Arc::clone(&places), entrances.clone()));
     }
@@ -83,7 +99,7 @@ fn make_room(clients: &mut HashMap<SocketAddr, Known>, most: usize) {
 
 /// Gives each client of a door a talk of its own.
 async fn lead(door: Door, places: Arc<Places>, entrances: watch::Receiver<Entrances>) {
-    let Door { socket, node_port, stop } = door;
+    let Door { socket, node_port, node, stop } = door;
     let near = match UdpSocket::from_std(socket) {
         Ok(near) => Arc::new(near),
         Err(error) => return tracing::warn!(node_port, %error, "cannot lead datagrams to a Service"),
@@ -101,7 +117,7 @@ async fn lead(door: Door, places: Arc<Places>, entrances: watch::Receiver<Entran
             make_room(&mut clients, CLIENTS_MAX);
             let turn = if entrances.borrow().spread.contains(&node_port) { usize::from(client.port()) } else { 0 };
             let (sender, said) = mpsc::channel(PENDING_MAX);
-            let nodes = by_hope(places.at(node_port, turn), &silent);
+            let nodes = node.map_or_else(|| by_hope(places.at(node_port, turn), &silent), |node| vec![node]);
             tokio::spawn(talk(Arc::clone(&near), client, said, (nodes, Arc::clone(&silent)), PATIENCE));
             clients.insert(client, Known { said: sender, at: Instant::now() });
         }
@@ -131,6 +147,8 @@ async fn talk(
     (nodes, silent): (Vec<SocketAddr>, Silent),
     patience: Duration,
 ) {
+    // With one node a new socket would only change the source port, which breaks one-way streams.
+    let has_fallback = nodes.len() > 1;
     let mut nodes = nodes.into_iter().cycle();
     let Some(mut node) = nodes.next() else { return };
     let Ok(mut far) = reach(node).await else { return };
@@ -140,7 +158,7 @@ async fn talk(
         tokio::select! {
             datagram = said.recv() => {
                 let Some(datagram) = datagram else { return };
-                if unanswered.is_some_and(|since| since.elapsed() >= patience) {
+                if has_fallback && unanswered.is_some_and(|since| since.elapsed() >= patience) {
                     silent.lock().insert(node, Instant::now());
                     node = nodes.next().unwrap_or(node);
                     let Ok(next) = reach(node).await else { return };

@@ -1,0 +1,69 @@
+//! Validates the `extraArgs` of a kind configuration with the parsers of `kontiki server`, before a server starts with them.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, anyhow};
+use clap::{Args, FromArgMatches};
+use kontiki_apiserver::{Settings, audit};
+use kontiki_deploy::{
+    kind_config::{Wanted, is_file_flag},
+    shape::{Role, host_path, node_name},
+};
+
+use crate::{admission, choices, commands::server, openid};
+
+/// Files that name further files by the node's paths are left to the server.
+pub fn validate(wanted: &Wanted) -> Result<()> {
+    let flags = &wanted.settings.server_flags;
+    let mounts = wanted.extras.get(&node_name(Role::Server, 1)).map(|extras| extras.mounts.as_slice()).unwrap_or_default();
+    let on_host = |flag: &str| host_path(mounts, Path::new(flags.get(flag).filter(|_| is_file_flag(flag))?));
+    let arguments = flags.iter().map(|(flag, value)| match on_host(flag) {
+        Some(path) => format!("--{flag}={}", path.display()),
+        None => format!("--{flag}={value}"),
+    });
+    let command = server::Arguments::augment_args(clap::Command::new("server").no_binary_name(true));
+    let matches = command.mut_args(|flag| flag.required(false).env(None)).try_get_matches_from(arguments).map_err(|error| {
+        let text = error.to_string();
+        let summary: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+        anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
+    })?;
+    let invalid = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
+    choices::Arguments::from_arg_matches(&matches)?.settle(&mut Settings::default()).map_err(invalid)?;
+    let plugins = admission::Arguments { admission_control_config_file: None, ..FromArgMatches::from_arg_matches(&matches)? };
+    plugins.settle(&mut Settings::default()).map_err(invalid)?;
+    let issuer = format!("https://kubernetes.default.svc.{}", wanted.settings.dns_domain);
+    openid::Arguments::from_arg_matches(&matches)?.users(&issuer).map_err(invalid)?;
+    if let Some(path) = on_host("audit-policy-file") {
+        let policy = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+        audit::Policy::parse(&policy).with_context(|| path.display().to_string())?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn validated(flag: &str, value: &str) -> Result<()> {
+        let mut wanted = Wanted::default();
+        wanted.settings.server_flags.insert(flag.to_owned(), value.to_owned());
+        validate(&wanted)
+    }
+
+    #[test]
+    fn values_that_a_server_would_refuse_are_refused() {
+        validated("enable-admission-plugins", "NodeRestriction,MutatingAdmissionWebhook,ValidatingAdmissionWebhook").unwrap();
+        for (flag, value) in [("enable-admission-plugins", "NoSuchPlugin"), ("service-node-port-range", "many")] {
+            let error = validated(flag, value).unwrap_err().to_string();
+            assert!(error.contains(flag) && error.contains(value), "{error}");
+        }
+    }
+
+    #[test]
+    fn every_translated_flag_exists() {
+        let command = server::Arguments::augment_args(clap::Command::new("server"));
+        for flag in kontiki_deploy::kind_config::server_flags() {
+            assert!(command.get_arguments().any(|known| known.get_long() == Some(flag)), "{flag}");
+        }
+    }
+}

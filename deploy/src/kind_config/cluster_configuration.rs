@@ -1,0 +1,117 @@
+//! kubeadm's ClusterConfiguration, and KubeProxyConfiguration.
+
+use std::net::IpAddr;
+
+use kontiki_api::names;
+use serde_json::Value;
+
+use super::{
+    Translated, Wanted, extra_args, features, networking,
+    patches::{CLUSTER, KUBE_PROXY},
+    report::Report,
+    yaml,
+};
+use crate::shape::Role;
+
+const NO_IMAGES: &str = "the control plane is part of this binary";
+
+pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut Wanted, report: &mut Report) {
+    // First, because flags are compared with the DNS domain.
+    for (name, value) in report.fields(&format!("{CLUSTER} networking"), &document["networking"]) {
+        let (field, value) = (format!("{CLUSTER} networking.{name}"), yaml::text(value));
+        match name {
+            "podSubnet" | "serviceSubnet" => networking::set_subnet(&field, &value, wanted, report),
+            "dnsDomain" if names::dns_subdomain(&value).is_empty() => wanted.settings.dns_domain = value,
+            "dnsDomain" => report.refuse(&format!("{field} {value:?}"), "use a lower-case DNS domain"),
+            _ => report.unknown(&field),
+        }
+    }
+    for (name, value) in report.fields(CLUSTER, document) {
+        let field = format!("{CLUSTER} {name}");
+        match name {
+            "networking" => {}
+            "apiServer" | "controllerManager" | "scheduler" => component(name, value, nodes, wanted, report),
+            "etcd" if yaml::is_empty(&value["external"]) => report.no_effect(&field, "the store is built into the servers"),
+            "etcd" => {
+                report.refuse(&field, "local clusters use the built-in store; `kontiki apiserver` runs on an external etcd")
+            }
+            "dns" | "proxy" if yaml::boolean(&value["disabled"]) == Some(true) => {
+                report.refuse(&field, "the cluster DNS and the Service proxy are built in and cannot be disabled; remove it");
+            }
+            "dns" | "proxy" | "imageRepository" | "kubernetesVersion" => report.no_effect(&field, NO_IMAGES),
+            "controlPlaneEndpoint" => {
+                let endpoint = yaml::text(value);
+                let host = endpoint.rsplit_once(':').map_or(endpoint.as_str(), |(host, _)| host);
+                add_san(&field, host.trim_matches(['[', ']']), wanted, report);
+                report.note(format!("{field} only adds its host to the API servers' certificates"));
+            }
+            "clusterName"
+            | "certificatesDir"
+            | "featureGates"
+            | "encryptionAlgorithm"
+            | "certificateValidityPeriod"
+            | "caCertificateValidityPeriod" => report.no_effect(&field, "the cluster is not set up by kubeadm"),
+            "apiServerExtraArgs" | "controllerManagerExtraArgs" | "schedulerExtraArgs" | "apiServerCertSANs" => {
+                report.no_effect(&field, "current versions of kubeadm ignore this field too");
+            }
+            _ => report.unknown(&field),
+        }
+    }
+}
+
+/// One of `apiServer`, `controllerManager` and `scheduler`.
+fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut Wanted, report: &mut Report) {
+    let prefix = format!("{CLUSTER} {component}");
+    for (name, value) in report.fields(&prefix, fields) {
+        let field = format!("{prefix}.{name}");
+        match name {
+            "extraArgs" => {
+                let volumes = report.items(&format!("{prefix}.extraVolumes"), &fields["extraVolumes"]);
+                let servers = nodes.iter().filter(|node| node.role == Role::Server).collect();
+                let files = extra_args::Files { volumes, servers };
+                for (flag, value) in report.fields(&field, value) {
+                    let flag = extra_args::Flag { field: format!("{field}.{flag}"), name: flag, value: yaml::text(value) };
+                    extra_args::translate(component, flag, &files, &mut wanted.settings, report);
+                }
+            }
+            "certSANs" if component == "apiServer" => {
+                for san in report.items(&field, value) {
+                    add_san(&field, &yaml::text(san), wanted, report);
+                }
+            }
+            // A server sees all files of its node, so volumes only matter for the paths in flags.
+            "extraVolumes" => {}
+            "timeoutForControlPlane" => report.no_effect(&field, "the cluster is not set up by kubeadm"),
+            "extraEnvs" => report.refuse(&field, "remove it; servers inherit the environment of `kontiki up`"),
+            _ => report.unknown(&field),
+        }
+    }
+}
+
+fn add_san(field: &str, san: &str, wanted: &mut Wanted, report: &mut Report) {
+    let san = san.to_lowercase();
+    if san.parse::<IpAddr>().is_ok() || names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty() {
+        wanted.settings.cert_sans.insert(san);
+    } else {
+        report.refuse(&format!("{field} {san:?}"), "use an IP address or a DNS name");
+    }
+}
+
+pub fn kube_proxy(document: &Value, report: &mut Report) {
+    for (name, value) in report.fields(KUBE_PROXY, document) {
+        let field = format!("{KUBE_PROXY} {name}");
+        match name {
+            "mode" => networking::proxy_mode(&field, &yaml::text(value), report),
+            "featureGates" => features::gates(&field, value, report),
+            "iptables" | "nftables" if yaml::boolean(&value["masqueradeAll"]) == Some(true) => {
+                report.refuse(&format!("{field}.masqueradeAll"), "traffic from pods to Services keeps its source; remove it");
+            }
+            "iptables" | "nftables" | "ipvs" | "conntrack" | "clientConnection" | "configSyncPeriod" | "logging"
+            | "oomScoreAdj" | "bindAddress" | "healthzBindAddress" | "metricsBindAddress" | "enableProfiling" | "clusterCIDR" => {
+                report.no_effect(&field, "the built-in Service proxy has no such setting");
+            }
+            "nodePortAddresses" => report.refuse(&field, "node ports are open on the node's addresses; remove it"),
+            _ => report.unknown(&field),
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! `containerdConfigPatches`, as registry settings in the format of k3s' `registries.yaml`.
+//!
+//! <https://github.com/containerd/containerd/blob/main/docs/cri/config.md>
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use super::{
+    file::{File, items},
+    registry_files,
+    report::Report,
+    yaml,
+};
+use crate::shape::{Mount, host_path};
+
+const FIELD: &str = "containerdConfigPatches";
+/// Names of the CRI plugin in versions 1, 2 and 3 of containerd's configuration.
+const CRI_PLUGINS: [&str; 4] =
+    ["cri", "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images", "io.containerd.cri.v1.runtime"];
+/// Where containerd 2 looks for `hosts.toml` if `config_path` is not set.
+const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
+
+/// The registry settings of the patches.
+#[derive(Default)]
+pub struct Containerd {
+    /// `mirrors` and `configs`; TLS files have the nodes' paths.
+    registries: Value,
+    config_path: Option<String>,
+}
+
+pub fn translate(file: &File, report: &mut Report) -> Containerd {
+    let mut config = json!({});
+    for (index, text) in items(&file.containerd_config_patches) {
+        match toml::from_str::<Value>(text) {
+            Ok(patch) => json_patch::merge(&mut config, &patch),
+            Err(error) => report.refuse(&format!("{FIELD}[{index}]"), toml_error(text, &error)),
+        }
+    }
+    if items(&file.containerd_json_patches).any(|(_, patch)| !patch.trim().is_empty()) {
+        report.refuse("containerdConfigPatchesJSON6902", format!("there is no containerd configuration to edit; use {FIELD}"));
+    }
+    let mut containerd = Containerd::default();
+    for (name, value) in report.fields(FIELD, &config) {
+        match name {
+            "version" => {}
+            "plugins" => {
+                for (plugin, value) in report.fields(FIELD, value) {
+                    if CRI_PLUGINS.contains(&plugin) {
+                        containerd.cri(value, report);
+                    } else {
+                        report.no_effect(&format!("{FIELD} plugins.{plugin}"), "the runtime is built in");
+                    }
+                }
+            }
+            "debug" | "metrics" | "grpc" | "timeouts" | "oom_score" | "root" | "state" | "proxy_plugins" => {
+                report.no_effect(&format!("{FIELD} {name}"), "the runtime is built in");
+            }
+            _ => report.unknown(&format!("{FIELD} {name}")),
+        }
+    }
+    containerd
+}
+
+/// One line with the position of the error. It does not quote the text, which may hold a password.
+pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    format!("invalid TOML in line {}: {}", before.matches('\n').count() + 1, error.message())
+}
+
+impl Containerd {
+    /// The settings of a node with these mounts, if it has any.
+    pub fn registries(&self, mounts: &[Mount], report: &mut Report) -> Option<Value> {
+        let mut registries = self.registries.clone();
+        let configs = registries.get_mut("configs").and_then(Value::as_object_mut).into_iter().flatten();
+        for (name, file) in configs.filter_map(|(_, config)| config.get_mut("tls")?.as_object_mut()).flatten() {
+            if name.ends_with("_file") {
+                *file = json!(
+                    tls_file(&format!("{FIELD} {name}"), Path::new(&yaml::text(file)), mounts, report)
+                        .unwrap_or_default()
+                        .to_string_lossy()
+                );
+            }
+        }
+        // Files that are only found by their location do not keep a cluster from starting.
+        let mut implied = Report::default();
+        registry_files::docker_config(mounts, &mut registries, &mut implied);
+        match &self.config_path {
+            Some(path) => {
+                if !registry_files::host_directories(path, mounts, &mut registries, report) {
+                    let reason = "no extraMounts provide files there; a registry on localhost needs no configuration";
+                    report.no_effect(&format!("{FIELD} registry.config_path"), reason);
+                }
+            }
+            None => drop(registry_files::host_directories(DEFAULT_CONFIG_PATH, mounts, &mut registries, &mut implied)),
+        }
+        report.add_as_notes(implied);
+        (!yaml::is_empty(&registries)).then_some(registries)
+    }
+
+    fn cri(&mut self, plugin: &Value, report: &mut Report) {
+        for (name, value) in report.fields(FIELD, plugin) {
+            let field = format!("{FIELD} {name}");
+            match name {
+                "registry" => self.registry(value, report),
+                "containerd" => runtimes(&field, value, report),
+                "sandbox_image"
+                | "pinned_images"
+                | "snapshotter"
+                | "discard_unpacked_layers"
+                | "disable_snapshot_annotations"
+                | "max_concurrent_downloads"
+                | "image_pull_progress_timeout"
+                | "use_local_image_pull"
+                | "stats_collect_period"
+                | "disable_apparmor"
+                | "disable_hugetlb_controller"
+                | "tolerate_missing_hugetlb_controller"
+                | "restrict_oom_score_adj"
+                | "max_container_log_line_size"
+                | "systemd_cgroup"
+                | "enable_cdi" => {
+                    report.no_effect(&field, "the runtime is built in");
+                }
+                _ => report.refuse(&field, "the built-in runtime has no such setting; remove it"),
+            }
+        }
+    }
+
+    fn registry(&mut self, registry: &Value, report: &mut Report) {
+        for (name, value) in report.fields(FIELD, registry) {
+            let field = format!("{FIELD} registry.{name}");
+            if name == "config_path" {
+                self.config_path = Some(yaml::text(value));
+                continue;
+            }
+            for (host, entry) in report.fields(&field, value) {
+                let field = format!("{field}.{host:?}");
+                // The keys of `auths` are URLs.
+                let host = host.rsplit("://").next().unwrap_or(host).trim_end_matches('/');
+                match name {
+                    "mirrors" => self.mirror(&field, host, entry, report),
+                    "configs" => {
+                        for (section, fields) in report.fields(&field, entry) {
+                            self.config(&format!("{field}.{section}"), host, section, fields, report);
+                        }
+                    }
+                    "auths" => self.config(&field, host, "auth", entry, report),
+                    _ => report.unknown(&field),
+                }
+            }
+        }
+    }
+
+    fn mirror(&mut self, field: &str, host: &str, mirror: &Value, report: &mut Report) {
+        for (name, value) in report.fields(field, mirror) {
+            let field = format!("{field}.{name}");
+            if name == "endpoint" {
+                let endpoints: Vec<String> = report.items(&field, value).into_iter().map(yaml::text).collect();
+                self.registries["mirrors"][host]["endpoint"] = json!(endpoints);
+            } else {
+                report.unknown(&field);
+            }
+        }
+    }
+
+    fn config(&mut self, field: &str, host: &str, section: &str, fields: &Value, report: &mut Report) {
+        for (name, value) in report.fields(field, fields) {
+            let key = match (section, name) {
+                ("auth", "identitytoken") => "identity_token",
+                ("auth", "username" | "password" | "auth")
+                | ("tls", "ca_file" | "cert_file" | "key_file" | "insecure_skip_verify") => name,
+                _ => {
+                    report.unknown(&format!("{field}.{name}"));
+                    continue;
+                }
+            };
+            self.registries["configs"][host][section][key] = value.clone();
+        }
+    }
+}
+
+/// The `containerd` table: snapshotter and runtime handlers.
+fn runtimes(field: &str, table: &Value, report: &mut Report) {
+    const ONE_RUNTIME: &str = "there is one built-in runtime, which behaves like runc; remove it";
+    for (name, value) in report.fields(field, table) {
+        let field = format!("{field}.{name}");
+        match name {
+            "default_runtime_name" if value != "runc" && value != "crun" => report.refuse(&field, ONE_RUNTIME),
+            "runtimes" => {
+                for (handler, _) in report.fields(&field, value) {
+                    if matches!(handler, "runc" | "crun") {
+                        report.no_effect(&format!("{field}.{handler}"), "the runtime is built in");
+                    } else {
+                        report.refuse(&format!("{field}.{handler}"), ONE_RUNTIME);
+                    }
+                }
+            }
+            _ => report.no_effect(&field, "the runtime is built in"),
+        }
+    }
+}
+
+/// The host's path of a certificate or key that a node has at `path`.
+pub fn tls_file(field: &str, path: &Path, mounts: &[Mount], report: &mut Report) -> Option<PathBuf> {
+    let found = host_path(mounts, path).filter(|path| path.is_file());
+    if found.is_none() {
+        report.refuse(&format!("{field} {}", path.display()), "provide this file to every node with extraMounts");
+    }
+    found
+}

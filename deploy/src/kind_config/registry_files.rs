@@ -1,0 +1,189 @@
+//! Registry settings in files that `extraMounts` give a node: containerd's host directories and the kubelet's `config.json`.
+//!
+//! <https://github.com/containerd/containerd/blob/main/docs/hosts.md>
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use serde_json::{Value, json};
+
+use super::{
+    containerd::{tls_file, toml_error},
+    report::Report,
+    yaml,
+};
+use crate::shape::{Mount, host_path};
+
+/// Adds the credentials of a Docker configuration that is mounted where the kubelet of kind reads it.
+pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Report) {
+    let Some(path) = host_path(mounts, Path::new("/var/lib/kubelet/config.json")).filter(|path| path.is_file()) else { return };
+    let field = path.display().to_string();
+    let config: Value = match read(&path).and_then(|text| Ok(serde_json::from_str(&text)?)) {
+        Ok(config) => config,
+        Err(error) => return report.refuse(&field, format!("{error:#}")),
+    };
+    if !yaml::is_empty(&config["credsStore"]) || !yaml::is_empty(&config["credHelpers"]) {
+        report.no_effect(&format!("the credential helper in {field}"), "as in kind, only `auths` is read");
+    }
+    for (address, entry) in report.fields(&field, &config["auths"]) {
+        let host = match host_of(address) {
+            "index.docker.io" | "docker.io" => "registry-1.docker.io",
+            host => host,
+        };
+        for (from, to) in
+            [("auth", "auth"), ("username", "username"), ("password", "password"), ("identitytoken", "identity_token")]
+        {
+            if !yaml::is_empty(&entry[from]) {
+                registries["configs"][host]["auth"][to] = entry[from].clone();
+            }
+        }
+    }
+}
+
+/// Adds the settings of each registry that has a directory in `config_path`. Returns whether there is any.
+pub fn host_directories(config_path: &str, mounts: &[Mount], registries: &mut Value, report: &mut Report) -> bool {
+    let mut seen = BTreeSet::new();
+    for root in config_path.split(':').filter(|root| !root.is_empty()).map(Path::new) {
+        for name in entries(root, mounts) {
+            let directory = Directory { path: root.join(&name), registry: registry_name(&name), mounts };
+            if !entries(&directory.path, mounts).is_empty() && seen.insert(directory.registry.clone()) {
+                directory.translate(registries, report);
+            }
+        }
+    }
+    !seen.is_empty()
+}
+
+/// The names that a node sees in one of its directories because of its mounts.
+fn entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
+    let listed = host_path(mounts, directory).and_then(|path| fs::read_dir(path).ok()).into_iter().flatten().flatten();
+    let mounted = mounts.iter().filter_map(|mount| Some(mount.to.strip_prefix(directory).ok()?.iter().next()?.to_owned()));
+    listed.map(|entry| entry.file_name()).chain(mounted).filter_map(|name| name.into_string().ok()).collect()
+}
+
+/// A directory is named `_default`, `HOST`, `HOST:PORT` or `HOST_PORT_`.
+fn registry_name(directory: &str) -> String {
+    match directory.strip_suffix('_').and_then(|name| name.rsplit_once('_')) {
+        Some((host, port)) => format!("{host}:{port}"),
+        None if directory == "_default" => "*".to_owned(),
+        None => directory.to_owned(),
+    }
+}
+
+fn host_of(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or(rest)
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    yaml::decode(&fs::read(path)?)
+}
+
+/// The directory of one registry.
+struct Directory<'a> {
+    /// As the node sees it.
+    path: PathBuf,
+    registry: String,
+    mounts: &'a [Mount],
+}
+
+impl Directory<'_> {
+    fn translate(&self, registries: &mut Value, report: &mut Report) {
+        let Some(file) = host_path(self.mounts, &self.path.join("hosts.toml")).filter(|file| file.exists()) else {
+            return self.certificates(registries, report);
+        };
+        let field = file.display().to_string();
+        let parse = |text: String| text.parse::<toml::Table>().map_err(|error| anyhow::anyhow!(toml_error(&text, &error)));
+        let mut top = match read(&file).and_then(parse) {
+            Ok(table) => table,
+            Err(error) => return report.refuse(&field, format!("{error:#}")),
+        };
+        // Mirrors are tried in the file's order, and the server last.
+        let mirrors = top.remove("host");
+        let mirrors = mirrors.as_ref().and_then(toml::Value::as_table).into_iter().flatten();
+        let mut endpoints: Vec<String> =
+            mirrors.filter_map(|(url, fields)| self.host(&field, url, &json!(fields), registries, report)).collect();
+        let own = format!("https://{}", if self.registry == "docker.io" { "registry-1.docker.io" } else { &self.registry });
+        let server = top.remove("server").and_then(|server| Some(server.as_str()?.to_owned())).unwrap_or_else(|| own.clone());
+        let server = self.host(&field, &server, &json!(top), registries, report);
+        endpoints.extend(server.filter(|server| *server != own && *server != format!("https://{}", self.registry)));
+        if !endpoints.is_empty() {
+            registries["mirrors"][&self.registry]["endpoint"] = json!(endpoints);
+        }
+    }
+
+    /// Adds the TLS settings of one host of `hosts.toml`. Returns its endpoint, if images are pulled from it.
+    fn host(&self, file: &str, url: &str, fields: &Value, registries: &mut Value, report: &mut Report) -> Option<String> {
+        let host = host_of(url);
+        let (mut is_pulled_from, mut has_full_path) = (true, false);
+        for (name, value) in report.fields(file, fields) {
+            let field = format!("{file}: {name} of {url}");
+            match name {
+                "capabilities" => is_pulled_from = report.items(&field, value).into_iter().any(|capability| capability == "pull"),
+                "override_path" => has_full_path = report.boolean(&field, value),
+                "skip_verify" => {
+                    registries["configs"][host]["tls"]["insecure_skip_verify"] = json!(report.boolean(&field, value))
+                }
+                "ca" | "client" => {
+                    let files = match (name, strings(value).as_slice()) {
+                        ("ca", &[ca]) => vec![("ca_file", ca)],
+                        ("client", &[both]) => vec![("cert_file", both), ("key_file", both)],
+                        ("client", &[certificate, key]) if value[0].is_array() => {
+                            vec![("cert_file", certificate), ("key_file", key)]
+                        }
+                        _ => {
+                            report.refuse(&field, "use one file of CA certificates and one client certificate");
+                            continue;
+                        }
+                    };
+                    for (key, path) in files {
+                        self.set_tls_file(&field, host, key, path, registries, report);
+                    }
+                }
+                "dial_timeout" => report.no_effect(&field, "the timeouts of pulls are fixed"),
+                "header" => {
+                    report.refuse(&field, "headers cannot be added; put credentials under `configs` in a --registries file")
+                }
+                _ => report.unknown(&field),
+            }
+        }
+        is_pulled_from.then(|| endpoint(url, has_full_path))
+    }
+
+    /// Docker's layout, which containerd reads if there is no `hosts.toml`.
+    fn certificates(&self, registries: &mut Value, report: &mut Report) {
+        let (names, field) = (entries(&self.path, self.mounts), self.path.display().to_string());
+        for (extension, key) in [(".crt", "ca_file"), (".cert", "cert_file"), (".key", "key_file")] {
+            match names.iter().filter(|name| name.ends_with(extension)).collect::<Vec<_>>().as_slice() {
+                [] => {}
+                [name] => self.set_tls_file(&field, &self.registry, key, name, registries, report),
+                _ => report
+                    .refuse(&field, format!("it has several {extension} files; keep one (CA certificates can be concatenated)")),
+            }
+        }
+    }
+
+    fn set_tls_file(&self, field: &str, host: &str, key: &str, path: &str, registries: &mut Value, report: &mut Report) {
+        if let Some(path) = tls_file(field, &self.path.join(path), self.mounts, report) {
+            registries["configs"][host]["tls"][key] = json!(path.to_string_lossy());
+        }
+    }
+}
+
+/// The strings in a value, at any depth of lists.
+fn strings(value: &Value) -> Vec<&str> {
+    match value {
+        Value::Array(items) => items.iter().flat_map(strings).collect(),
+        other => other.as_str().filter(|text| !text.is_empty()).into_iter().collect(),
+    }
+}
+
+/// In `registries.yaml` a path is the whole API root, whereas containerd appends `/v2` unless `override_path` is set.
+fn endpoint(url: &str, has_full_path: bool) -> String {
+    let (scheme, rest) = url.trim_end_matches('/').split_once("://").unwrap_or(("https", url.trim_end_matches('/')));
+    let suffix = if rest.contains('/') && !has_full_path && !rest.ends_with("/v2") { "/v2" } else { "" };
+    format!("{scheme}://{rest}{suffix}")
+}

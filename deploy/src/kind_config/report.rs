@@ -1,0 +1,88 @@
+//! Collects refusals and notes during a translation. A message that several nodes cause appears once.
+
+use std::fmt::Display;
+
+use anyhow::{Result, bail};
+use serde_json::{Map, Value};
+
+use super::yaml;
+
+#[derive(Default)]
+pub struct Report {
+    refusals: Vec<String>,
+    notes: Vec<String>,
+}
+
+impl Report {
+    /// Refuses the file because of `field`. `reason` should name an alternative.
+    pub fn refuse(&mut self, field: &str, reason: impl Display) {
+        push_once(&mut self.refusals, format!("{field}: {reason}"));
+    }
+
+    /// Notes that `field` is accepted and has no effect.
+    pub fn no_effect(&mut self, field: &str, reason: impl Display) {
+        self.note(format!("{field} has no effect: {reason}"));
+    }
+
+    pub fn note(&mut self, note: String) {
+        push_once(&mut self.notes, note);
+    }
+
+    pub fn unknown(&mut self, field: &str) {
+        self.refuse(field, "unknown or unsupported field; check its spelling and indentation, or remove it");
+    }
+
+    /// Refuses those of `fields` that have content.
+    pub fn unknown_fields(&mut self, prefix: &str, fields: &Map<String, Value>) {
+        for (name, _) in fields.iter().filter(|(_, value)| !yaml::is_empty(value)) {
+            self.unknown(&format!("{prefix}{name}"));
+        }
+    }
+
+    /// The fields of a map that have content. Refuses a value that is no map.
+    pub fn fields<'a>(&mut self, field: &str, value: &'a Value) -> Vec<(&'a str, &'a Value)> {
+        if !value.is_object() && !yaml::is_empty(value) {
+            self.refuse(field, "expected a map");
+        }
+        let fields = value.as_object().into_iter().flatten();
+        fields.filter(|(_, value)| !yaml::is_empty(value)).map(|(name, value)| (name.as_str(), value)).collect()
+    }
+
+    /// The items of a list that have content. Refuses a value that is no list.
+    pub fn items<'a>(&mut self, field: &str, value: &'a Value) -> Vec<&'a Value> {
+        if !value.is_array() && !yaml::is_empty(value) {
+            self.refuse(field, "expected a list");
+        }
+        value.as_array().into_iter().flatten().filter(|item| !yaml::is_empty(item)).collect()
+    }
+
+    /// A Boolean that is false if it has no content. Refuses other values.
+    pub fn boolean(&mut self, field: &str, value: &Value) -> bool {
+        let parsed = yaml::boolean(value);
+        if parsed.is_none() && !yaml::is_empty(value) {
+            self.refuse(&format!("{field} {}", yaml::text(value)), "use true or false");
+        }
+        parsed.unwrap_or_default()
+    }
+
+    /// Adds the messages of `other`, its refusals as notes.
+    pub fn add_as_notes(&mut self, other: Self) {
+        let skipped = other.refusals.into_iter().map(|refusal| format!("skipped {refusal}"));
+        other.notes.into_iter().chain(skipped).for_each(|note| self.note(note));
+    }
+
+    /// The notes, or all refusals as one error.
+    pub fn finish(self) -> Result<Vec<String>> {
+        match self.refusals.as_slice() {
+            [] => Ok(self.notes),
+            [only] => bail!("{only}"),
+            all => bail!("{} problems:\n  {}", all.len(), all.join("\n  ")),
+        }
+    }
+}
+
+fn push_once(messages: &mut Vec<String>, message: String) {
+    if !messages.contains(&message) {
+        messages.push(message);
+    }
+}

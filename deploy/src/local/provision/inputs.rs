@@ -1,0 +1,135 @@
+//! Turns what the user gave `kontiki up` into a shape, and validates it against an existing cluster before anything is written.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
+    os::fd::OwnedFd,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use kontiki_kubelet::configuration::Configuration;
+
+use super::{RegistrySources, read_shape, registries};
+use crate::{
+    local::{paths::Paths, supervisor, trouble},
+    shape::{Request, Shape},
+};
+
+/// The validated shape of the cluster, with a host port for every port mapping. Writes nothing.
+pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Result<Shape> {
+    let stored = stored_shape(paths)?;
+    let mut shape = request.complete(paths.name(), stored.as_ref());
+    shape.validate()?;
+    match stored {
+        Some(stored) => {
+            check_existing(paths, &stored, &shape)?;
+            for node in shape.nodes() {
+                check_kubelet_config(paths, &shape, &node.name)?;
+                registries::check_kept(paths, &node.name, sources)?;
+            }
+        }
+        None => allocate_host_ports(&mut shape)?,
+    }
+    Ok(shape)
+}
+
+/// Creates the sources of mounts that do not exist, as directories, as Docker does for kind. Returns a note for each.
+pub fn create_host_paths(shape: &Shape) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    for path in shape.extras.values().flat_map(|extras| &extras.mounts).map(|mount| &mount.from) {
+        if !path.exists() {
+            fs::create_dir_all(path).with_context(|| format!("create {} for extraMounts", path.display()))?;
+            notes.push(format!("created the directory {} for extraMounts", path.display()));
+        }
+    }
+    Ok(notes)
+}
+
+pub(super) fn stored_shape(paths: &Paths) -> Result<Option<Shape>> {
+    paths.shape().exists().then(|| read_shape(paths)).transpose()
+}
+
+/// Fails if the existing cluster cannot take the requested shape.
+pub(super) fn check_existing(paths: &Paths, stored: &Shape, requested: &Shape) -> Result<()> {
+    let (name, differences) = (&stored.name, stored.differences(requested));
+    if !differences.is_empty() {
+        bail!(
+            "cluster {name} exists with {}. `kontiki up --name {name}` starts it as it is and `kontiki down --name {name}` \
+             removes it; or choose another --name",
+            differences.join("; ")
+        );
+    }
+    if stored.offline != requested.offline {
+        let has_nodes = stored.nodes().iter().any(|node| trouble::running(paths, node).is_some());
+        ensure!(
+            !has_nodes && supervisor::running(paths)?.is_none(),
+            "cluster {name} is running with --offline={}: to change that, stop it with `kontiki down --keep-data --name {name}`",
+            stored.offline
+        );
+    }
+    Ok(())
+}
+
+/// Validates a `kubelet.yaml`, which the user may have edited, as the node's agent will.
+fn check_kubelet_config(paths: &Paths, shape: &Shape, node: &str) -> Result<()> {
+    let path = paths.kubelet_config(node);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        text => text.with_context(|| format!("read {}", path.display()))?,
+    };
+    let configuration = Configuration::parse(&text).with_context(|| path.display().to_string())?;
+    match configuration.cluster_domain.filter(|domain| *domain != shape.settings.dns_domain) {
+        Some(domain) => bail!("{}: clusterDomain {domain}: the cluster's is {}", path.display(), shape.settings.dns_domain),
+        None => Ok(()),
+    }
+}
+
+/// Lets the kernel choose the host ports that the user left open.
+fn allocate_host_ports(shape: &mut Shape) -> Result<()> {
+    // The sockets stay open until all ports are chosen, so that none is chosen twice.
+    let mut held: Vec<OwnedFd> = Vec::new();
+    for port in shape.extras.values_mut().flat_map(|extras| &mut extras.ports).filter(|port| port.any_host_port) {
+        let any = (port.listen, 0);
+        let bound = if port.udp {
+            UdpSocket::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
+        } else {
+            TcpListener::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
+        };
+        let (address, socket) = bound.with_context(|| format!("find a free port on {}", port.listen))?;
+        port.host = address.port();
+        held.push(socket);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        kind_config,
+        local::{lock, provision::provision},
+    };
+
+    #[test]
+    fn an_existing_cluster_keeps_its_ports_and_has_its_files_validated() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::below(directory.path(), "c").unwrap();
+        let file = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: [{extraPortMappings: [{containerPort: 80}]}]}";
+        let resolved = |request| resolve(&paths, request, &RegistrySources::default());
+        let shape = resolved(kind_config::parse(file).unwrap().request()).unwrap();
+        assert_ne!(shape.extras["server-1"].ports[0].host, 0);
+        assert!(!paths.root().exists());
+        provision(&paths, &shape, None, &lock::take(&paths).unwrap()).unwrap();
+        assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), shape);
+        assert!(resolved(Request { offline: Some(true), ..Request::default() }).unwrap().offline);
+
+        for (path, typo) in
+            [(paths.node_etc("server-1").join(registries::FILE), "mirorrs"), (paths.kubelet_config("server-1"), "maxPod")]
+        {
+            fs::write(&path, format!("{typo}: 1")).unwrap();
+            let error = format!("{:#}", resolved(Request::default()).unwrap_err());
+            assert!(error.contains(path.to_str().unwrap()) && error.contains(typo), "{error}");
+        }
+    }
+}

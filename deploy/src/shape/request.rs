@@ -1,0 +1,139 @@
+//! What the user gave `kontiki up`, completed from an existing cluster or from the defaults. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{API_PORT, Extras, IpFamily, Settings, Shape};
+
+/// The values that were given by flags or a configuration file.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// Number of servers; 3 in a new cluster.
+    pub servers: Option<u8>,
+    /// Number of agents; 2 in a new cluster.
+    pub agents: Option<u8>,
+    /// Port of the API on the host; 6443 in a new cluster.
+    pub port: Option<u16>,
+    /// IPv4 in a new cluster.
+    pub ip_family: Option<IpFamily>,
+    /// Off in a new cluster.
+    pub offline: Option<bool>,
+    /// Settings of single nodes, by node name.
+    pub extras: Option<BTreeMap<String, Extras>>,
+    /// Cluster-wide settings.
+    pub settings: Option<Settings>,
+}
+
+impl Request {
+    /// The requested shape. It may conflict with `stored`: see [`Shape::differences`].
+    #[must_use]
+    pub fn complete(self, name: &str, stored: Option<&Shape>) -> Shape {
+        let base = stored.cloned().unwrap_or_else(|| Shape::new(name, 3, 2, API_PORT));
+        let mut extras = self.extras.unwrap_or_else(|| base.extras.clone());
+        for (node, extras) in &mut extras {
+            for (port, stored) in extras.ports.iter_mut().zip(base.extras(node).ports) {
+                if port.any_host_port && stored.any_host_port {
+                    port.host = stored.host;
+                }
+            }
+        }
+        Shape {
+            servers: self.servers.unwrap_or(base.servers),
+            agents: self.agents.unwrap_or(base.agents),
+            port: self.port.unwrap_or(base.port),
+            ip_family: self.ip_family.unwrap_or(base.ip_family),
+            offline: self.offline.unwrap_or(base.offline),
+            settings: self.settings.unwrap_or(base.settings),
+            extras,
+            ..base
+        }
+    }
+}
+
+impl Shape {
+    /// How this stored shape differs from `requested` in what is fixed when a cluster is created; each completes "it has".
+    #[must_use]
+    pub fn differences(&self, requested: &Self) -> Vec<String> {
+        let values = self.fixed_values().into_iter().zip(requested.fixed_values());
+        let differing = values.filter(|(stored, requested)| stored != requested);
+        let mut found: Vec<_> = differing.map(|((name, stored), (_, new))| format!("{name} {stored}, not {new}")).collect();
+        let (stored, new) = (&self.settings, &requested.settings);
+        let lists = [
+            ("dnsSearch domains", stored.dns_search != new.dns_search),
+            ("certSANs", stored.cert_sans != new.cert_sans),
+            ("extraArgs", stored.server_flags != new.server_flags),
+        ];
+        found.extend(lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")));
+        for node in self.extras.keys().chain(requested.extras.keys()).collect::<BTreeSet<_>>() {
+            let (stored, new) = (self.extras(node), requested.extras(node));
+            let parts = [
+                ("labels", stored.labels != new.labels),
+                ("mounts", stored.mounts != new.mounts),
+                ("port mappings", stored.ports != new.ports),
+                ("taints", (&stored.taints, stored.schedulable) != (&new.taints, new.schedulable)),
+                ("kubelet settings", stored.kubelet != new.kubelet),
+            ];
+            found.extend(parts.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name} on {node}")));
+        }
+        found
+    }
+
+    fn fixed_values(&self) -> [(&'static str, String); 8] {
+        let Settings { pod_cidr, pod_cidr_v6, service_cidr, service_cidr_v6, dns_domain, api_address, .. } = &self.settings;
+        [
+            ("--servers", self.servers.to_string()),
+            ("--agents", self.agents.to_string()),
+            ("--port", self.port.to_string()),
+            ("--ip-family", if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned()),
+            ("podSubnet", self.ip_family.networks(pod_cidr, pod_cidr_v6)),
+            ("serviceSubnet", self.ip_family.networks(service_cidr, service_cidr_v6)),
+            ("dnsDomain", dns_domain.clone()),
+            ("apiServerAddress", api_address.to_string()),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{kind_config, shape::NodeRoot};
+
+    /// As version 0.1.0 wrote it for [`RELEASED_CONFIG`] and `--port 7443`.
+    const RELEASED: &str = r#"{"agents": 1, "extras": {"agent-1": {"labels": {"tier": "1.10"},
+        "mounts": [{"from": "/srv", "read_only": true, "to": "/data"}],
+        "ports": [{"host": 8080, "listen": "0.0.0.0", "node": 80}]}},
+        "ip_family": "ipv4", "name": "old", "port": 7443, "servers": 1}"#;
+    const RELEASED_CONFIG: &str = "
+kind: Cluster
+apiVersion: kind.x-k8s.io/v1alpha4
+networking: {podSubnet: 10.244.0.0/16, apiServerAddress: 127.0.0.1, kubeProxyMode: ipvs, disableDefaultCNI: 'false'}
+nodes:
+- image: any
+- role: worker
+  labels: {tier: 1.10}
+  extraMounts: [{hostPath: /srv, containerPath: /data, readOnly: true}]
+  extraPortMappings: [{containerPort: 80, hostPort: 8080}]
+";
+
+    #[test]
+    fn a_released_cluster_starts_with_no_flags_and_with_its_file() {
+        let stored: Shape = serde_json::from_str(RELEASED).unwrap();
+        assert_eq!((stored.node_root, stored.cluster_dns().to_string()), (NodeRoot::Host, "10.96.0.10".to_owned()));
+        assert_eq!(Request::default().complete("old", Some(&stored)), stored);
+        assert_eq!(kind_config::parse(RELEASED_CONFIG).unwrap().request().complete("old", Some(&stored)), stored);
+    }
+
+    #[test]
+    fn a_new_cluster_has_the_defaults() {
+        assert_eq!(Request::default().complete("new", None), Shape::new("new", 3, 2, 6443));
+    }
+
+    #[test]
+    fn conflicts_are_named() {
+        let stored: Shape = serde_json::from_str(RELEASED).unwrap();
+        let request = Request { servers: Some(3), offline: Some(true), extras: Some(BTreeMap::new()), ..Request::default() };
+        assert_eq!(
+            stored.differences(&request.complete("old", Some(&stored))),
+            ["--servers 1, not 3", "other labels on agent-1", "other mounts on agent-1", "other port mappings on agent-1"]
+        );
+    }
+}
