@@ -3,7 +3,6 @@
 use std::{
     fs,
     net::SocketAddr,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -18,7 +17,8 @@ use super::{
     forwarder::{probe::Probe, services},
     link, lock, namesake, node_root,
     paths::Paths,
-    provision, supervisor, trouble, upgrade,
+    provision::{self, RegistrySources},
+    supervisor, trouble, upgrade,
 };
 use crate::{
     kubeconfig::{self, Access},
@@ -34,8 +34,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Starts the cluster, or finds it running; returns when every server is ready and every node Ready, all of this version.
-/// `registries` names a file with mirrors for the nodes.
-pub fn run(shape: &Shape, registries: Option<&Path>) -> Result<()> {
+pub fn run(shape: &Shape, registries: Option<&RegistrySources>) -> Result<()> {
     shape.validate()?;
     node_root::check(shape)?;
     link::check(shape.ip_family)?;
@@ -57,7 +56,7 @@ pub fn run(shape: &Shape, registries: Option<&Path>) -> Result<()> {
         Err(error) => return Err(error),
     };
     let context = shape.context();
-    let server = format!("https://127.0.0.1:{}", shape.port);
+    let server = format!("https://{}", shape.api_endpoint());
     kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
     for line in summary {
         println!("cluster {}: {line}", shape.name);
@@ -94,7 +93,7 @@ fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result
 }
 
 /// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
-fn start(paths: &Paths, shape: &Shape, registries: Option<&Path>) -> Result<(Pair, String)> {
+fn start(paths: &Paths, shape: &Shape, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
     let lock = lock::take(paths)?;
     namesake::check(paths)?;
     let is_new = !paths.shape().exists();
