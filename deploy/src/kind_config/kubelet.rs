@@ -123,7 +123,7 @@ pub fn translate(configuration: &Value, settings: &Settings, extras: &mut Extras
         }
     }
     if let Err(error) = check(&extras.kubelet) {
-        report.refuse(KUBELET, format!("{error:#}"));
+        report.refuse(KUBELET, format!("{error:#}; correct or remove the field"));
     }
 }
 

@@ -40,7 +40,7 @@ impl RegistrySources {
     pub fn set_file(&mut self, path: &Path) -> Result<()> {
         let contents = fs::read(path).with_context(|| format!("read {}", path.display()))?;
         if path.is_file() {
-            Registries::read(path).with_context(|| format!("--registries {}", path.display()))?;
+            Registries::read(path)?;
         } else {
             // A pipe can be read only once.
             validate(&contents, &path.display().to_string())?;
@@ -78,7 +78,7 @@ pub(super) fn files(etc: &Path) -> [PathBuf; 3] {
 pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -> Result<()> {
     let path = paths.node_etc(node).join(FILE);
     if sources.flag.is_none() && path.exists() {
-        Registries::read(&path).with_context(|| path.display().to_string())?;
+        Registries::read(&path)?;
     }
     Ok(())
 }
