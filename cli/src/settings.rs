@@ -4,10 +4,11 @@ use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::{Context, Result, bail};
+use kontiki_deploy::shape::Mount;
 use serde_json::Value;
 
 /// The subcommands whose `--config` is a file of flags; `kontiki up` has one of another kind.
@@ -68,27 +69,35 @@ pub fn told(program: &clap::Command, matches: &clap::ArgMatches) -> BTreeMap<Str
     flags.filter_map(told).collect()
 }
 
-/// The absolute paths that environment variables give to flags of `server` and `agent`, and to the TLS library. The nodes
-/// of a local cluster inherit the variables, and need the files.
-pub fn paths_in_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<PathBuf> {
+/// Flags that name a place for a process's own state, which a local node has in its own file system.
+const NODE_STATE: [&str; 4] = ["data_dir", "log_dir", "run_dir", "handover_socket"];
+
+/// The mounts that give a local node the files that environment variables name for `server`, `agent` and the TLS library.
+pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {
     let flags =
         ["server", "agent"].into_iter().filter_map(|name| program.find_subcommand(name)).flat_map(clap::Command::get_arguments);
     let path_type = clap::builder::ValueParser::path_buf().type_id();
-    let mut paths = Vec::new();
-    for flag in flags.filter(|flag| flag.get_value_parser().type_id() == path_type) {
+    let is_input =
+        |flag: &&clap::Arg| flag.get_value_parser().type_id() == path_type && !NODE_STATE.contains(&flag.get_id().as_str());
+    let mount = |path: &Path, read_only| Mount { from: path.to_owned(), to: path.to_owned(), read_only, receives_mounts: false };
+    let mut mounts = Vec::new();
+    for flag in flags.filter(is_input) {
         let Some(value) = flag.get_env().and_then(&variable) else { continue };
         let is_separator = |byte: &u8| flag.get_value_delimiter() == Some(char::from(*byte));
         for path in value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path))) {
-            // A log is created and rotated in its directory.
-            let needed = if flag.get_id() == "audit_log_path" { path.parent() } else { Some(path) };
-            paths.extend(needed.map(Path::to_owned));
+            if flag.get_id() == "audit_log_path" {
+                // The log is created and rotated in its directory.
+                mounts.extend(path.parent().map(|directory| mount(directory, false)));
+            } else {
+                mounts.push(mount(path, true));
+            }
         }
     }
     for list in ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().filter_map(|name| variable(name.as_ref())) {
-        paths.extend(std::env::split_paths(&list));
+        mounts.extend(std::env::split_paths(&list).map(|path| mount(&path, true)));
     }
-    paths.retain(|path| path.is_absolute());
-    paths
+    mounts.retain(|mount| mount.from.is_absolute());
+    mounts
 }
 
 #[cfg(test)]
@@ -127,14 +136,15 @@ mod tests {
             ("KONTIKI_AUDIT_POLICY_FILE", "/etc/policy.yaml"),
             ("KONTIKI_AUDIT_LOG_PATH", "/logs/audit.log"),
             ("KONTIKI_TOKEN_AUTH_FILE", "relative"),
+            ("KONTIKI_DATA_DIR", "/data"),
             ("KONTIKI_STATE", "/state"),
             ("KONTIKI_CGROUP_ROOT", "/home"),
             ("SSL_CERT_FILE", "/corporate.pem"),
         ]);
         let program = <crate::Cli as clap::CommandFactory>::command();
-        let mut paths = paths_in_environment(&program, |name| environment.get(name.to_str()?).map(OsString::from));
-        paths.sort();
-        assert_eq!(paths, ["/corporate.pem", "/etc/policy.yaml", "/logs"].map(PathBuf::from));
+        let mounts = mounts_for_environment(&program, |name| environment.get(name.to_str()?).map(OsString::from));
+        let read_only: BTreeMap<_, _> = mounts.iter().map(|mount| (mount.to.to_str().unwrap(), mount.read_only)).collect();
+        assert_eq!(read_only, BTreeMap::from([("/corporate.pem", true), ("/etc/policy.yaml", true), ("/logs", false)]));
     }
 
     #[test]

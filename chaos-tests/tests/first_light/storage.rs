@@ -90,7 +90,7 @@ fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
 /// asked, and in the place of its controller a patch that says that the volume is attached.
 pub fn a_driver_brings_volumes(shared: &Shared) -> Result<()> {
     let kubectl = shared.kubectl()?;
-    let volumes = shared.cluster.folder().join("driven");
+    let volumes = shared.cluster.node(NODE).join("driven");
     let driver = StorageDriver::start(&shared.cluster.records(), NODE, DRIVER, &volumes)?;
     let drivers = || Ok::<_, anyhow::Error>(kubectl.get(&["csinode", NODE])?["spec"]["drivers"].clone());
     let known = eventually(DEADLINE, "the driver registers", || Ok(Some(drivers()?).filter(|drivers| drivers[0].is_object())))?;

@@ -45,8 +45,8 @@ pub struct Init {
 /// Runs as the init of a node.
 pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
-    let setting_paths = settings::paths_in_environment(program, |name| std::env::var_os(name));
-    node_init::run(node_init::Options { cluster, node, cgroup_root, setting_paths })
+    let setting_mounts = settings::mounts_for_environment(program, |name| std::env::var_os(name));
+    node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
 }
 
 /// Flags of `kontiki node`.

@@ -64,7 +64,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut registries = RegistrySources::default();
     let file = arguments.kind_config.as_deref().map(|path| read_config(path, &mut registries)).transpose()?;
     if let Some(path) = &arguments.registries {
-        registries.set_file(path)?;
+        for warning in registries.set_file(path)? {
+            eprintln!("note: {}: {warning}", path.display());
+        }
     }
     preflight::check()?;
     let name = arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");

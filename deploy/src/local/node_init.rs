@@ -9,7 +9,7 @@ use std::{
         fd::AsFd,
         unix::{fs::symlink, process::ExitStatusExt},
     },
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, ExitCode, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     files::{create_directory, open_log},
-    shape::{IpFamily, Node, Shape},
+    shape::{IpFamily, Mount, Node, Shape},
 };
 
 /// How long processes may take to end when the node is stopped; pods have their own time before it.
@@ -54,7 +54,7 @@ pub struct Options {
     /// The node's cgroup, as seen in the node. Without it the agent uses the one in its settings.
     pub cgroup_root: Option<String>,
     /// Files and directories of the host that settings in the environment refer to.
-    pub setting_paths: Vec<PathBuf>,
+    pub setting_mounts: Vec<Mount>,
 }
 
 /// The node that this process is the init of.
@@ -98,12 +98,12 @@ impl Stage {
 
 /// Runs the node until SIGTERM.
 pub fn run(options: Options) -> Result<ExitCode> {
-    let Options { cluster, node, cgroup_root, setting_paths } = options;
+    let Options { cluster, node, cgroup_root, setting_mounts } = options;
     let paths = Paths::new(&cluster)?;
     let shape = provision::read_shape(&paths)?;
     let node = shape.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
     let machine = Machine { paths, shape, node, cgroup_root };
-    prepare(&machine, &setting_paths)?;
+    prepare(&machine, &setting_mounts)?;
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
         signals.add(signal);
@@ -113,7 +113,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     supervise(&machine, &signals)
 }
 
-fn prepare(machine: &Machine, setting_paths: &[PathBuf]) -> Result<()> {
+fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
     let Machine { paths, shape, node, .. } = machine;
     link::attach(&paths.link(), &node.name, node.address, shape.ip_family)?;
     sethostname(&node.name).context("set the host name")?;
@@ -123,7 +123,7 @@ fn prepare(machine: &Machine, setting_paths: &[PathBuf]) -> Result<()> {
         enable("/proc/sys/net/ipv6/conf/all/forwarding")?;
     }
     egress::prepare_node(shape)?;
-    node_root::enter(paths, shape, &node.name, setting_paths)?;
+    node_root::enter(paths, shape, &node.name, setting_mounts)?;
     Path::new(PROGRAM).parent().map_or(Ok(()), create_directory)?;
     symlink("/proc/self/exe", PROGRAM).with_context(|| format!("create the link {PROGRAM}"))
 }

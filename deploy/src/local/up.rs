@@ -13,7 +13,7 @@ use kontiki_client::ListParams;
 use serde::Deserialize;
 
 use super::{
-    addons, crash_loop, down,
+    addons, crash_loop, down, egress,
     forwarder::{probe::Probe, services},
     link, lock, namesake, node_root,
     paths::Paths,
@@ -38,6 +38,7 @@ pub fn run(shape: &Shape, registries: Option<&RegistrySources>) -> Result<()> {
     shape.validate()?;
     node_root::check(shape)?;
     link::check(shape.ip_family)?;
+    egress::check_environment()?;
     let config = kubeconfig::default_path()?;
     kubeconfig::check(&config)?;
     let paths = Paths::new(&shape.name)?;

@@ -8,7 +8,7 @@ mod host;
 mod kubelet_directory;
 mod private;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -27,16 +27,16 @@ pub(super) fn check(shape: &Shape) -> Result<()> {
     }
 }
 
-/// Sets up a node's mounts. To be called by its init, in the node's mount namespace. `setting_paths` are files of the host
+/// Sets up a node's mounts. To be called by its init, in the node's mount namespace. `setting_mounts` are files of the host
 /// that settings in the environment refer to; the node sees them at the same paths.
-pub(super) fn enter(paths: &Paths, shape: &Shape, node: &str, setting_paths: &[PathBuf]) -> Result<()> {
+pub(super) fn enter(paths: &Paths, shape: &Shape, node: &str, setting_mounts: &[Mount]) -> Result<()> {
     let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
     let logs = Mount { from: paths.pod_logs(node), to: "/var/log".into(), read_only: false, receives_mounts: false };
     create_directory(&logs.from)?;
     let mounts = [vec![logs], shape.extras(node).mounts].concat();
     match shape.node_root {
         NodeRoot::Host => host::enter(paths, node, &mounts)?,
-        NodeRoot::Private => private::enter(paths, node, &mounts, setting_paths)?,
+        NodeRoot::Private => private::enter(paths, node, &mounts, setting_mounts)?,
     }
     // A new mount shows the root of the node's cgroup namespace, so the node cannot change the host's cgroups.
     unified.map_or(Ok(()), |at| {

@@ -62,7 +62,7 @@ const EMPTY_DIRECTORIES: [&str; 11] =
 const OLD_ROOT: &str = ".host";
 
 /// Switches to the node's root file system, creating it on first use.
-pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_paths: &[PathBuf]) -> Result<()> {
+pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Result<()> {
     umask(Mode::from_bits_truncate(0o022));
     // Mounts of the host may still arrive, for `receives_mounts`; none of the node's leaves.
     set_propagation(Path::new("/"), MsFlags::MS_SLAVE | MsFlags::MS_REC)?;
@@ -79,7 +79,7 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_paths: 
     let system = system.collect::<Result<Vec<_>>>()?;
     let files = files(paths, node)?;
     let devices = [same_path(Path::new("/dev")), same_path(Path::new("/sys"))].map(|mount| Bind::open(&mount));
-    let binds = bind_mounts(paths, node, mounts, setting_paths).iter().map(Bind::open).collect::<Result<Vec<_>>>()?;
+    let binds = bind_mounts(paths, node, mounts, setting_mounts).iter().map(Bind::open).collect::<Result<Vec<_>>>()?;
 
     pivot(&root)?;
     mount_volatile()?;
@@ -100,8 +100,10 @@ fn same_path(path: &Path) -> Mount {
 }
 
 /// The node's bind mounts, each before those below it.
-fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_paths: &[PathBuf]) -> Vec<Mount> {
-    let settings = setting_paths.iter().filter(|path| path.parent().is_some() && path.exists()).map(|path| same_path(path));
+fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Vec<Mount> {
+    let is_system =
+        |path: &Path| path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
+    let settings = setting_mounts.iter().filter(|mount| !is_system(&mount.from) && mount.from.exists()).cloned();
     let kubelet = Mount { to: kubelet_directory::PLACE.into(), ..same_path(&paths.kubelet(node)) };
     let own = [kubelet, same_path(&paths.node(node)), same_path(&paths.layers())];
     let mut all: Vec<Mount> = settings.chain(own).chain(mounts.iter().cloned()).collect();

@@ -1,18 +1,17 @@
 //! A node's `registries.yaml`: the registry settings of the kind configuration, overlaid with the file of `--registries`.
 //!
-//! Both sources are stored next to the result, so that a later `up` that names only one of them keeps the other.
+//! Both sources are stored next to the result, so that a later `up` that names only one of them keeps the other. The TLS
+//! files that they reference are copied, because a node does not see the host's files.
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{ErrorKind, Write},
-    os::fd::AsRawFd,
+    fs,
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use kontiki_kubelet::images::registries::Registries;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
@@ -29,44 +28,49 @@ const FROM_FLAG: &str = "registries.from-flag";
 /// Validated registry settings that were given to one `kontiki up`.
 #[derive(Debug, Default)]
 pub struct RegistrySources {
-    /// Contents of the `--registries` file.
-    flag: Option<Vec<u8>>,
+    /// The `--registries` file.
+    flag: Option<Source>,
     /// What the kind configuration sets, by node name; `None` without a configuration.
-    kind: Option<BTreeMap<String, Value>>,
+    kind: Option<BTreeMap<String, Source>>,
+}
+
+/// A document in the format of `registries.yaml`, and the TLS files that it references relative to its directory.
+#[derive(Debug, Default)]
+struct Source {
+    text: Vec<u8>,
+    tls_files: Vec<(PathBuf, Vec<u8>)>,
+}
+
+impl Source {
+    /// Validates a document whose relative paths start at `directory`, and returns it with its warnings. The names of the
+    /// copied TLS files start with `prefix`.
+    fn load(text: String, directory: &Path, prefix: &str) -> Result<(Self, Vec<String>)> {
+        let registries = Registries::parse(&text, directory)?;
+        let (rewritten, tls_files) = registries.bundle(Path::new(&format!("{prefix}.tls")));
+        // The original has the user's comments.
+        let text = if tls_files.is_empty() { text } else { rewritten };
+        Ok((Self { text: text.into_bytes(), tls_files }, registries.warnings().to_vec()))
+    }
 }
 
 impl RegistrySources {
-    /// Reads and validates the file of `--registries`.
-    pub fn set_file(&mut self, path: &Path) -> Result<()> {
+    /// Reads and validates the file of `--registries`, and returns warnings about it.
+    pub fn set_file(&mut self, path: &Path) -> Result<Vec<String>> {
         let contents = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-        if path.is_file() {
-            Registries::read(path)?;
-        } else {
-            // A pipe can be read only once.
-            validate(&contents, &path.display().to_string())?;
-        }
-        self.flag = Some(contents);
-        Ok(())
+        let load = || Source::load(yaml::decode(&contents)?, path.parent().unwrap_or(Path::new("")), FROM_FLAG);
+        let (source, warnings) = load().with_context(|| path.display().to_string())?;
+        self.flag = Some(source);
+        Ok(warnings)
     }
 
     /// Validates the settings of a kind configuration: for each node that has any, a document in the format of `registries.yaml`.
     pub fn set_kind(&mut self, nodes: BTreeMap<String, Value>) -> Result<()> {
-        for document in nodes.values() {
-            validate(serde_norway::to_string(document)?.as_bytes(), "the registry configuration")?;
-        }
-        self.kind = Some(nodes);
+        let load = |(node, document): (String, Value)| {
+            anyhow::Ok((node, Source::load(serde_norway::to_string(&document)?, Path::new(""), FROM_KIND)?.0))
+        };
+        self.kind = Some(nodes.into_iter().map(load).collect::<Result<_>>().context("the registry configuration")?);
         Ok(())
     }
-}
-
-/// Validates contents that are not in a file. Errors call them `name`.
-fn validate(contents: &[u8], name: &str) -> Result<()> {
-    let mut file = File::from(memfd_create("registries", MFdFlags::MFD_CLOEXEC).context("create an in-memory file")?);
-    file.write_all(contents).context("write an in-memory file")?;
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let read = Registries::read(Path::new(&path)).map_err(|error| format!("{:#}", anyhow::Error::from(error)));
-    read.map(drop)
-        .map_err(|error| if error.contains(&path) { anyhow!(error.replace(&path, name)) } else { anyhow!("{name}: {error}") })
 }
 
 /// Every file that [`provision`] writes into a node's `etc` directory.
@@ -87,11 +91,16 @@ pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -
 pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySources>) -> Result<()> {
     let [file, kind_file, flag_file] = files(&paths.node_etc(node));
     let (current, stored_kind) = (read_optional(&file)?, read_optional(&kind_file)?.unwrap_or_default());
-    let kind = match sources.and_then(|sources| sources.kind.as_ref()) {
-        Some(nodes) => nodes.get(node).map(serde_norway::to_string).transpose()?.unwrap_or_default().into_bytes(),
+    let given_kind = sources.and_then(|sources| sources.kind.as_ref()).map(|nodes| nodes.get(node));
+    let given_flag = sources.and_then(|sources| sources.flag.as_ref());
+    for (name, contents) in given_kind.flatten().into_iter().chain(given_flag).flat_map(|source| &source.tls_files) {
+        write(&paths.node_etc(node).join(name), contents)?;
+    }
+    let kind = match given_kind {
+        Some(source) => source.map(|source| source.text.clone()).unwrap_or_default(),
         None => stored_kind.clone(),
     };
-    let flag = match (sources.and_then(|sources| sources.flag.clone()), current) {
+    let flag = match (given_flag.map(|source| source.text.clone()), current) {
         (Some(given), _) => given,
         (None, Some(current)) if kind == stored_kind => return write(&file, &current),
         // Without settings from kind, the node's file is the other source.
@@ -108,7 +117,7 @@ pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySour
     write_atomically(&kind_file, &kind, SECRET)
 }
 
-/// Writes the file that the agent reads. It may hold passwords.
+/// Writes a file that the agent reads. It may hold passwords or a key.
 fn write(path: &Path, contents: &[u8]) -> Result<()> {
     write_atomically(path, contents, SECRET)
 }
@@ -152,9 +161,9 @@ mod tests {
         let paths = Paths::below(directory.path(), "c").unwrap();
         let file = paths.node_etc("n").join(FILE);
         let up = |kind: Option<Value>, flag: Option<Value>| -> Value {
-            let kind = kind.map(|document| BTreeMap::from([("n".to_owned(), document)]));
-            provision(&paths, "n", Some(&RegistrySources { kind, flag: flag.map(|flag| flag.to_string().into_bytes()) }))
-                .unwrap();
+            let source = |document: Value| Source { text: document.to_string().into_bytes(), ..Source::default() };
+            let kind = kind.map(|document| BTreeMap::from([("n".to_owned(), source(document))]));
+            provision(&paths, "n", Some(&RegistrySources { kind, flag: flag.map(source) })).unwrap();
             assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, SECRET);
             serde_norway::from_slice(&fs::read(&file).unwrap()).unwrap()
         };
@@ -167,7 +176,26 @@ mod tests {
 
     #[test]
     fn invalid_contents_are_refused_by_their_name() {
-        let error = validate(b"mirorrs: {a: 1}", "/dev/stdin").unwrap_err().to_string();
-        assert!(error.contains("/dev/stdin") && error.contains("mirorrs") && !error.contains("/proc"), "{error}");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "mirorrs: {a: 1}").unwrap();
+        let error = format!("{:#}", RegistrySources::default().set_file(file.path()).unwrap_err());
+        assert!(error.contains(file.path().to_str().unwrap()) && error.contains("mirorrs"), "{error}");
+    }
+
+    #[test]
+    fn a_node_has_its_own_copy_of_tls_files() {
+        let (user, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        crate::pki::Authority::read_or_generate(user.path(), "ca", "registry").unwrap();
+        let file = user.path().join("registries.yaml");
+        fs::write(&file, "configs: {a.test: {tls: {ca_file: ca.crt}}}").unwrap();
+        let mut sources = RegistrySources::default();
+        sources.set_file(&file).unwrap();
+        let from_kind = json!({ "configs": { "b.test": { "tls": { "ca_file": user.path().join("ca.crt") } } } });
+        sources.set_kind(BTreeMap::from([("n".to_owned(), from_kind)])).unwrap();
+        let paths = Paths::below(state.path(), "c").unwrap();
+        provision(&paths, "n", Some(&sources)).unwrap();
+        drop(user);
+        let (_, tls_files) = Registries::read(&paths.node_etc("n").join(FILE)).unwrap().bundle(Path::new(""));
+        assert_eq!(tls_files.len(), 2);
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    local::{cgroup, egress::socket_table, paths::Paths, trouble},
+    local::{cgroup::Cgroup, egress::socket_table, paths::Paths, trouble},
     shape::Node,
 };
 
@@ -28,7 +28,7 @@ pub fn check(paths: &Paths, nodes: &[Node], peer: SocketAddr, proxy: SocketAddr)
     let node_mounts = mount_namespace(init).context("the client's node has stopped")?;
     // With cgroup v1 a container stays in this cgroup in hierarchies that the runtime does not manage, but it always has a
     // mount namespace of its own.
-    let mut processes = cgroup::processes(&paths.node_system_cgroup(&node.name))?.into_iter();
+    let mut processes = Cgroup::system(paths, &node.name).processes()?.into_iter();
     let is_owner = |pid: i32| mount_namespace(pid).as_ref() == Some(&node_mounts) && has_open(pid, &socket);
     ensure!(processes.any(is_owner), "the client is a pod on {}", node.name);
     Ok(())
