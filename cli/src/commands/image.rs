@@ -24,7 +24,7 @@ pub struct Arguments {
 enum Command {
     /// Import the images of a Docker archive or an OCI layout
     Import {
-        /// A tar file (uncompressed, gzip, zstd, xz or bzip2), a directory, or - for standard input
+        /// A tar file (uncompressed, gzip, zstd or xz), a directory, or - for standard input
         file: PathBuf,
         /// Name of the local cluster whose nodes receive the images
         #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]

@@ -7,7 +7,8 @@
 //! The way of `up`: [`up`] writes keys and settings ([`provision`]), starts the [`supervisor`],
 //! which makes the link ([`link`]) and starts each node through [`launch`] (joins the node's
 //! [`cgroup`], makes its namespaces) and [`node_init`] (PID 1: mounts, address, processes). The
-//! [`forwarder`] leads 127.0.0.1 to a ready server. [`trouble`] stops, kills and isolates single nodes.
+//! [`forwarder`] leads 127.0.0.1 to a ready server, and [`egress`] leads out.
+//! [`trouble`] stops, kills and isolates single nodes.
 //! [`chaos`] does so by plan. [`upgrade`] puts this build in the place of another one. [`status`] looks at all of it and
 //! [`diagnosis`] says what is wrong. [`down`] finds everything by the cluster's name.
 

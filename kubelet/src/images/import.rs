@@ -135,7 +135,7 @@ impl Import<'_> {
             return Err(invalid("not an image archive: it is empty"));
         }
         if !is_tar_header(&head) {
-            return Err(invalid("not an image archive: expected a tar file, uncompressed or in gzip, zstd, xz or bzip2"));
+            return Err(invalid("not an image archive: expected a tar file, uncompressed or in gzip, zstd or xz"));
         }
         let (mut tar, mut buffer) = (head.chain(tar), vec![0; 1 << 17]);
         let mut file = File::create(spool).map_err(at(spool))?;

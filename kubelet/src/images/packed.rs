@@ -1,4 +1,4 @@
-//! Compressed streams: layers and image archives in gzip, Zstandard, xz, bzip2 or uncompressed.
+//! Compressed streams: layers and image archives in gzip, Zstandard, xz or uncompressed.
 
 use std::{
     io::{self, BufReader, Read},
@@ -33,7 +33,10 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
         // A regular or a skippable frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Box::new(Frames::new(source)),
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new(source, true)),
-        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Box::new(bzip2::bufread::MultiBzDecoder::new(source)),
+        // The maintained decoder has a licence that `deny.toml` does not allow.
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => {
+            return Err(invalid("bzip2 is not supported: decompress the file with bunzip2 first"));
+        }
         _ => Box::new(source),
     })
 }

@@ -98,11 +98,10 @@ fn compressed_archives_are_read_from_files_and_streams() {
         encoder.read_to_end(&mut bytes).unwrap();
         bytes
     }
-    let formats: [Compress; 5] = [
+    let formats: [Compress; 4] = [
         <[u8]>::to_vec,
         |bytes| all(flate2::read::GzEncoder::new(bytes, flate2::Compression::fast())),
         |bytes| ruzstd::encoding::compress_to_vec(bytes, ruzstd::encoding::CompressionLevel::Fastest),
-        |bytes| all(bzip2::read::BzEncoder::new(bytes, bzip2::Compression::fast())),
         |bytes| {
             let mut writer = lzma_rust2::XzWriter::new(Vec::new(), lzma_rust2::XzOptions::with_preset(0)).unwrap();
             writer.write_all(bytes).unwrap();
@@ -119,6 +118,12 @@ fn compressed_archives_are_read_from_files_and_streams() {
         from_stream.run(Source::Stream(&mut &bytes[..]), None).unwrap();
         assert_eq!([from_file, from_stream].map(|node| node.read("hello:2", "hello")), ["world", "world"]);
     }
+}
+
+#[test]
+fn bzip2_is_refused_with_a_remedy() {
+    let error = Node::new().import(b"BZh91AY&SY").unwrap_err().to_string();
+    assert!(error.contains("bunzip2"), "{error}");
 }
 
 #[test]
