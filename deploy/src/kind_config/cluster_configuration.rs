@@ -33,7 +33,7 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut Wanted, re
             "apiServer" | "controllerManager" | "scheduler" => component(name, value, nodes, wanted, report),
             "etcd" if yaml::is_empty(&value["external"]) => report.no_effect(&field, "the store is built into the servers"),
             "etcd" => {
-                report.refuse(&field, "local clusters use the built-in store; `kontiki apiserver` runs on an external etcd")
+                report.refuse(&field, "local clusters use the built-in store; `kontiki apiserver` runs on an external etcd");
             }
             "dns" | "proxy" if yaml::boolean(&value["disabled"]) == Some(true) => {
                 report.refuse(&field, "the cluster DNS and the Service proxy are built in and cannot be disabled; remove it");

@@ -83,7 +83,7 @@ pub fn flag(field: &str, flag: &str, value: &str, configuration: &mut Value, rep
             ("v" | "vmodule" | "logging-format" | "housekeeping-interval", _) => report.no_effect(field, FIXED),
             ("container-runtime-endpoint" | "pod-infra-container-image", _) => report.no_effect(field, "the runtime is built in"),
             ("cloud-provider", _) => {
-                report.refuse(field, "remove it; LoadBalancer Services get an address without a cloud provider")
+                report.refuse(field, "remove it; LoadBalancer Services get an address without a cloud provider");
             }
             _ => report.refuse(field, "the kubelet has no such flag here; remove it, or use a KubeletConfiguration patch"),
         };

@@ -125,7 +125,7 @@ impl Directory<'_> {
                 "capabilities" => is_pulled_from = report.items(&field, value).into_iter().any(|capability| capability == "pull"),
                 "override_path" => has_full_path = report.boolean(&field, value),
                 "skip_verify" => {
-                    registries["configs"][host]["tls"]["insecure_skip_verify"] = json!(report.boolean(&field, value))
+                    registries["configs"][host]["tls"]["insecure_skip_verify"] = json!(report.boolean(&field, value));
                 }
                 "ca" | "client" => {
                     let files = match (name, strings(value).as_slice()) {
@@ -145,7 +145,7 @@ impl Directory<'_> {
                 }
                 "dial_timeout" => report.no_effect(&field, "the timeouts of pulls are fixed"),
                 "header" => {
-                    report.refuse(&field, "headers cannot be added; put credentials under `configs` in a --registries file")
+                    report.refuse(&field, "headers cannot be added; put credentials under `configs` in a --registries file");
                 }
                 _ => report.unknown(&field),
             }
