@@ -60,8 +60,8 @@ fn endpoints_are_completed_as_in_k3s() {
 fn the_first_matching_rewrite_applies_except_at_the_default_endpoint() {
     let rewrite = "rewrite: {'^team\\/(.*)': 'z/${1}_copy', '(.*)': 'all/$1'}";
     let registries = parse(&format!("mirrors: {{r.test: {{endpoint: ['https://r.test/v2', 'r.test:443'], {rewrite}}}}}"));
-    assert_eq!(urls(&registries, "r.test/team/a:team"), ["https://r.test/v2/team/a", "https://r.test/v2/z/a_copy"]);
-    assert_eq!(urls(&registries, "r.test/b")[1], "https://r.test/v2/all/b");
+    assert_eq!(urls(&registries, "r.test/team/a:team"), ["https://r.test/v2/team/a", "https://r.test/v2/z/a_copy?ns=r.test"]);
+    assert_eq!(urls(&registries, "r.test/b")[1], "https://r.test/v2/all/b?ns=r.test");
     assert_eq!(registries.warnings(), [""; 0]);
 }
 
