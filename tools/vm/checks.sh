@@ -12,6 +12,8 @@ record_state() { guest guest-state.sh >"$work/before"; }
 # state_is_unchanged IGNORED KIND...: compares the guest with the recorded state, except for lines that match the regex IGNORED.
 state_is_unchanged() {
   local ignored=$1 kinds="${*:2}"
+  # udev starts and stops its workers by itself.
+  ignored+='|^process 0::/system\.slice/systemd-udevd\.service/'
   guest "guest-state.sh $kinds" >"$work/after" || return
   # A kernel module brings new sysctls with it, so only the recorded ones are compared.
   awk 'NR == FNR { known[$1, $2]; next } $1 != "sysctl" || ($1, $2) in known' "$work/before" "$work/after" >"$work/comparable"
