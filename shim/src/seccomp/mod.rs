@@ -5,6 +5,8 @@
 //! and forgets it for commands that are run in a container.
 //! Without `no_new_privs` the kernel asks for CAP_SYS_ADMIN: the process holds it until it becomes the container's, not
 //! longer, for it is not in the bounding set. What it may gain later (setuid programs) stays as it is without a filter.
+//!
+//! The compiler is our own because the Rust seccomp crates cannot express a whole OCI profile: several actions in one filter.
 
 mod numbers;
 mod program;

@@ -1,4 +1,7 @@
 //! Sends what waits to the leader: many proposals in one batch, a few batches under way at once.
+//!
+//! A batch that is small compared with those in flight waits for more proposals: each batch costs every member a round trip
+//! and a disk write, whatever its size.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Linearizable reads: one confirmation by a quorum serves all that wait for one.
+//!
+//! A follower sends its vote with the request. If it and the leader form a quorum, no other member is contacted; otherwise the
+//! leader queries the voters for their latest vote. openraft's own linearizable read is not used: in 0.10.0-alpha.37 a long
+//! delayed response can count as a fresh one. openraft 0.10.2 fixes that.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A proposal's result comes from this member's own apply, found by proposer and number. A proposal
 //! is bound to one leader; once an entry of a later leader is applied, the earlier leader's
 //! proposals that were not applied can never be, and may safely be sent again.
+//!
+//! A proposal to a partitioned leader waits for the request's timeout, as in etcd, and not just for one leader lease. A member
+//! that learns of the next leader in that time knows the outcome and can retry.
 
 use std::collections::BTreeMap;
 

@@ -5,6 +5,9 @@
 //! a [`Device`].
 //! Invariant: one strict order for everything written; a record is read back only if its checksum
 //! holds; only an incomplete last record is ever cut off.
+//!
+//! The log does not use RocksDB, which cost a fifth more CPU time per put and wrote each entry again into its tables. Segments
+//! are 8 MiB and are filled with zeros in advance, so that a sync does not wait for the file system's journal.
 
 mod codec;
 pub mod device;
