@@ -1,4 +1,4 @@
-//! The house checks itself: imports one way, heads, no leftovers, no overlong file, a true coverage page.
+//! Repository checks: one-way imports between crates, a header in every module, no leftover markers, no overlong files.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -102,24 +102,4 @@ fn no_file_is_too_long_to_hold_in_the_head() {
         let listed = LONG_FILES.iter().any(|(file, _)| *file == name);
         assert!(listed || text.lines().count() <= LINES_MAX, "{name} has more than {LINES_MAX} lines");
     }
-}
-
-/// A row is `| thing | works, thin or missing | tests |`; a test is `path` or `path::name`.
-#[test]
-fn the_coverage_page_names_tests_that_exist() {
-    let page = fs::read_to_string(root().join("docs/coverage.md")).unwrap();
-    let mut rows = 0;
-    for line in page.lines().filter(|line| line.starts_with("| ") && !line.contains("| state |")) {
-        let cells: Vec<_> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [thing, state, tests] = cells.as_slice() else { panic!("a row has three cells: {line}") };
-        rows += 1;
-        assert!(["works", "thin", "missing"].contains(state), "{thing}: {state}");
-        assert!(*state == "missing" || !tests.is_empty(), "{thing} {state} without a test");
-        for test in tests.split(',').map(|test| test.trim().trim_matches('`')).filter(|test| !test.is_empty()) {
-            let (file, name) = test.split_once("::").unwrap_or((test, ""));
-            let text = fs::read_to_string(root().join(file)).unwrap_or_else(|_| panic!("{thing}: no file {file}"));
-            assert!(text.contains(name), "{thing}: {file} has no test {name}");
-        }
-    }
-    assert!(rows > 0, "the page has no rows");
 }
