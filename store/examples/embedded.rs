@@ -1,4 +1,4 @@
-//! A store inside a program: one member, its operations as an async trait, no network between.
+//! Embeds a single-member store in a program and calls it through an async trait, without the network.
 
 use std::net::SocketAddr;
 

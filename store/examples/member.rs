@@ -1,6 +1,6 @@
-//! One member of a store, as a process: `member NAME DATA_DIR CLIENT_PORT PEER_PORT NAME=PEER_URL,...`.
+//! Runs one store member as a process: `member NAME DATA_DIR CLIENT_PORT PEER_PORT NAME=PEER_URL,...`.
 //!
-//! TLS is on where `TLS_DIR` names a folder with `cert.pem`, `key.pem` and `ca.pem`.
+//! TLS is enabled if `TLS_DIR` names a directory that contains `cert.pem`, `key.pem` and `ca.pem`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ async fn main() -> anyhow::Result<()> {
     let address = |port: &str| -> anyhow::Result<SocketAddr> { Ok(SocketAddr::from(([127, 0, 0, 1], port.parse()?))) };
     let mut options = Options::new(name, PathBuf::from(data_dir), address(client)?, address(peer)?);
     for member in cluster.split(',') {
-        let (name, url) = member.split_once('=').context("a member is NAME=PEER_URL")?;
+        let (name, url) = member.split_once('=').context("expected NAME=PEER_URL")?;
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
     let tls = std::env::var("TLS_DIR").ok().map(PathBuf::from);

@@ -1,8 +1,7 @@
-//! Work that blocks on the disk, and where it is done.
+//! Runs work that blocks on the disk.
 //!
-//! A runtime with several threads gives it to a thread apart, so that no heartbeat waits. A runtime
-//! with one thread has nobody to give it to: there it is done in place, and so a simulation, which
-//! runs on one thread, decides the order of everything.
+//! A multi-threaded runtime moves it to a separate thread, so that it delays no heartbeat. A single-threaded runtime runs it
+//! inline, which lets the simulation, which uses one thread, control the order of all events.
 
 use std::future::Future;
 

@@ -1,4 +1,4 @@
-//! Durations as Go writes them: `300ms`, `1h30m`, `1.5s`.
+//! Parses durations in Go's syntax: `300ms`, `1h30m`, `1.5s`.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! What can go wrong in the store, in etcd's words.
+//! The store's errors.
 //!
-//! Clients tell errors apart by gRPC code and message, so both are etcd's to the letter.
+//! Clients distinguish errors by gRPC code and message, so both match etcd's exactly.
 
 use tonic::{Code, Status};
 

@@ -1,10 +1,10 @@
-//! Moments at which a member can be made to end or to wait, for etcd's own suites.
+//! Fail points at which a member can be made to exit or sleep, for etcd's own test suites.
 //!
-//! Builds of etcd for its robustness suite have such points (<https://github.com/etcd-io/gofail>), which the suite asks for over
-//! HTTP, and without which it runs next to nothing. Those that have a counterpart here are offered under etcd's names, by a
-//! member whose environment asks for them at its start; otherwise nobody can set one. None makes it say what is not so:
-//! such mistakes are in `fault`, which no release has. But who waits there holds up whom etcd would: the suites make sure that
-//! clients wait, or go elsewhere.
+//! etcd builds for the robustness suite contain such points (<https://github.com/etcd-io/gofail>). The suite sets them over HTTP
+//! and runs almost nothing without them. Those with a counterpart here are offered under etcd's names, but only by a member whose
+//! environment enables them at startup; otherwise none can be set. No fail point causes an incorrect response: injected bugs are
+//! in `fault`, which release builds exclude. A sleeping fail point blocks the same requests as in etcd, because the suites verify
+//! that clients wait or fail over.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,9 +14,13 @@ use tokio::sync::Notify;
 
 use crate::duration;
 
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::FailPoint as Moment;
+
 /// One of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum FailPoint {
     /// Consensus is about to write entries or to tell others that it leads, and does nothing else until then.
     BeforeSave,
     /// The log was just synced.
@@ -27,15 +31,15 @@ pub enum Moment {
     BeforeFollowerSend,
     /// A snapshot has been received and is about to become durable, or did so.
     BeforeSaveSnapshot,
-    /// See [`Moment::BeforeSaveSnapshot`].
+    /// See [`FailPoint::BeforeSaveSnapshot`].
     AfterSaveSnapshot,
     /// A snapshot is about to take the state's place, or did so.
     BeforeApplySnapshot,
     /// Its files are about to be opened, or were.
     BeforeOpenSnapshot,
-    /// See [`Moment::BeforeOpenSnapshot`].
+    /// See [`FailPoint::BeforeOpenSnapshot`].
     AfterOpenSnapshot,
-    /// See [`Moment::BeforeApplySnapshot`].
+    /// See [`FailPoint::BeforeApplySnapshot`].
     AfterApplySnapshot,
     /// Committed entries are about to be applied.
     BeforeApply,
@@ -43,13 +47,13 @@ pub enum Moment {
     BeforeApplyMembership,
     /// What entries do to the state is about to be written, or was.
     BeforeCommit,
-    /// See [`Moment::BeforeCommit`].
+    /// See [`FailPoint::BeforeCommit`].
     AfterCommit,
     /// It is about to be seen by readers.
     BeforeVisible,
     /// A part of what was compacted is about to be removed, or was.
     BeforeCompactBatch,
-    /// See [`Moment::BeforeCompactBatch`].
+    /// See [`FailPoint::BeforeCompactBatch`].
     AfterCompactBatch,
     /// The last part is.
     BeforeCompactEnd,
@@ -59,7 +63,7 @@ pub enum Moment {
     BeforeDefragment,
     /// The file for that is opened, or all of it is done: both can fail.
     OpenDefragmented,
-    /// See [`Moment::OpenDefragmented`].
+    /// See [`FailPoint::OpenDefragmented`].
     Defragment,
     /// Events are about to be sent to a watcher.
     BeforeWatchResponse,
@@ -67,7 +71,7 @@ pub enum Moment {
     BeforeLeaseRenewed,
 }
 
-/// etcd's names, in the order of [`Moment`].
+/// etcd's names, in the order of [`FailPoint`].
 const NAMES: [&str; 24] = [
     "raftBeforeSave",
     "raftAfterSave",
@@ -96,7 +100,7 @@ const NAMES: [&str; 24] = [
 ];
 
 /// Those at which something can fail; nothing else happens there.
-const FALLIBLE: [Moment; 2] = [Moment::OpenDefragmented, Moment::Defragment];
+const FALLIBLE: [FailPoint; 2] = [FailPoint::OpenDefragmented, FailPoint::Defragment];
 
 /// What happens at each: nothing, the end, a failure, or a wait of so many microseconds.
 static ACTS: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(NOTHING) }; NAMES.len()];
@@ -112,11 +116,11 @@ static LOCKED: AtomicUsize = AtomicUsize::new(0);
 static UNLOCKED: Notify = Notify::const_new();
 
 /// How long to wait at a moment; `None` nearly always.
-fn wait_at(moment: Moment) -> Option<Duration> {
+fn wait_at(moment: FailPoint) -> Option<Duration> {
     match ACTS[moment as usize].load(Ordering::Relaxed) {
         NOTHING | FAILURE => None,
         END => {
-            tracing::error!(moment = NAMES[moment as usize], "a fail point ends this member");
+            tracing::error!(fail_point = NAMES[moment as usize], "fail point reached; aborting this member");
             std::process::abort()
         }
         microseconds => Some(Duration::from_micros(microseconds)),
@@ -124,21 +128,21 @@ fn wait_at(moment: Moment) -> Option<Duration> {
 }
 
 /// A moment has come, on a thread that may block.
-pub fn reach(moment: Moment) {
+pub fn reach(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         std::thread::sleep(time);
     }
 }
 
 /// A moment has come, in a task.
-pub async fn pass(moment: Moment) {
+pub async fn pass(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         tokio::time::sleep(time).await;
     }
 }
 
 /// A moment has come, on a thread that may block, during which nobody reads.
-pub fn reach_locked(moment: Moment) {
+pub fn reach_locked(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         LOCKED.fetch_add(1, Ordering::Relaxed);
         std::thread::sleep(time);
@@ -159,7 +163,7 @@ pub async fn read() {
 }
 
 /// Why something fails, if it is made to.
-pub fn failure(moment: Moment) -> Option<String> {
+pub fn failure(moment: FailPoint) -> Option<String> {
     let fails = ACTS[moment as usize].load(Ordering::Relaxed) == FAILURE;
     reason(moment as usize).filter(|_| fails).map(|reason| reason.lock().clone())
 }
@@ -174,7 +178,7 @@ fn reason(place: usize) -> Option<&'static Mutex<String>> {
 /// Says which is none.
 pub fn set_all(text: &str) -> Result<(), String> {
     text.split(';').filter(|one| !one.is_empty()).try_for_each(|one| {
-        let (name, term) = one.split_once('=').ok_or_else(|| format!("{one:?} names no term"))?;
+        let (name, term) = one.split_once('=').ok_or_else(|| format!("{one:?} is not of the form NAME=TERM"))?;
         set(name, term)
     })
 }
@@ -184,13 +188,13 @@ pub fn set_all(text: &str) -> Result<(), String> {
 /// # Errors
 /// There is none of that name, or the term is not understood.
 pub fn set(name: &str, term: &str) -> Result<(), String> {
-    let place = NAMES.iter().position(|known| *known == name).ok_or_else(|| format!("there is no fail point {name}"))?;
+    let place = NAMES.iter().position(|known| *known == name).ok_or_else(|| format!("unknown fail point {name}"))?;
     let act = match (reason(place), returned(term)) {
         (Some(reason), Some(text)) => {
             text.clone_into(&mut reason.lock());
             FAILURE
         }
-        _ => parse(term).ok_or_else(|| format!("{term:?} is none of panic, sleep(...) and off"))?,
+        _ => parse(term).ok_or_else(|| format!("invalid term {term:?}: expected panic, sleep(...) or off"))?,
     };
     ACTS[place].store(act, Ordering::Relaxed);
     Ok(())
@@ -243,17 +247,17 @@ mod tests {
     #[test]
     fn a_point_is_set_told_and_taken_back() {
         // No other test comes to this moment.
-        let name = NAMES[Moment::BeforeDefragment as usize];
+        let name = NAMES[FailPoint::BeforeDefragment as usize];
         set_all(&format!("{name}=sleep(1)")).unwrap();
         assert_eq!(all().find(|(known, _)| *known == name), Some((name, "sleep(\"1ms\")".to_owned())));
-        assert_eq!(wait_at(Moment::BeforeDefragment), Some(Duration::from_millis(1)));
+        assert_eq!(wait_at(FailPoint::BeforeDefragment), Some(Duration::from_millis(1)));
         set(name, "off").unwrap();
-        assert_eq!(wait_at(Moment::BeforeDefragment), None);
+        assert_eq!(wait_at(FailPoint::BeforeDefragment), None);
         set("nowhere", "panic").unwrap_err();
-        let name = NAMES[Moment::Defragment as usize];
+        let name = NAMES[FailPoint::Defragment as usize];
         set(name, r#"return("no space")"#).unwrap();
         assert_eq!(all().find(|(known, _)| *known == name), Some((name, r#"return("no space")"#.to_owned())));
         set(name, "off").unwrap();
-        assert_eq!(failure(Moment::Defragment), None);
+        assert_eq!(failure(FailPoint::Defragment), None);
     }
 }

@@ -1,11 +1,14 @@
-//! Mistakes that production code makes on request, so that the simulation can prove that its checks
-//! find them. Without the feature `simulation`, which no release has, nobody can ask for one and the
-//! compiler removes them all.
+//! Bugs that can be injected into production code, so that the simulation can prove that its checks detect them. Without the
+//! `simulation` feature, which no release enables, none can be injected and the compiler removes them all.
 
-/// A mistake.
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::InjectedBug as Mistake;
+
+/// A bug that the simulation can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Mistake {
+pub enum InjectedBug {
     /// A linearizable read answers from what is here, without asking anyone.
     StaleRead = 1,
     /// A watch leaves an event out now and then.
@@ -35,22 +38,22 @@ pub enum Mistake {
 #[cfg(feature = "simulation")]
 static MADE: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
 
-/// Makes a mistake from now on, in this whole process.
+/// Enables an injected bug for the whole process.
 #[cfg(feature = "simulation")]
-pub fn make(mistake: Mistake) {
+pub fn make(mistake: InjectedBug) {
     MADE.store(mistake as u8, std::sync::atomic::Ordering::SeqCst);
 }
 
-/// Whether a mistake is to be made.
+/// Whether an injected bug is enabled.
 #[cfg(feature = "simulation")]
 #[must_use]
-pub fn makes(mistake: Mistake) -> bool {
+pub fn makes(mistake: InjectedBug) -> bool {
     MADE.load(std::sync::atomic::Ordering::SeqCst) == mistake as u8
 }
 
-/// Whether a mistake is to be made: never.
+/// Whether an injected bug is enabled: never, in this build.
 #[cfg(not(feature = "simulation"))]
 #[must_use]
-pub const fn makes(_: Mistake) -> bool {
+pub const fn makes(_: InjectedBug) -> bool {
     false
 }

@@ -1,7 +1,7 @@
-//! The store's operations as a trait: what in-process users call and what the etcd services serve.
+//! The store's operations as a trait, called by in-process users and served by the etcd services.
 //!
-//! Requests and responses are etcd's own messages (`bytes::Bytes` for keys and values), so that an
-//! in-process caller and a gRPC client get the same answers without a conversion or a copy.
+//! Requests and responses are etcd's own messages (with `bytes::Bytes` for keys and values), so an in-process caller and a gRPC
+//! client get the same responses without a conversion or a copy.
 
 use async_trait::async_trait;
 use kontiki_proto::etcdserverpb as pb;

@@ -1,4 +1,4 @@
-//! Every limit of the store, in one place, each with its reason.
+//! All limits of the store, each with its rationale.
 
 use std::time::Duration;
 

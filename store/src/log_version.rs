@@ -1,9 +1,9 @@
-//! Versions of the log: which operations may stand in it, and what applying them does. Pure.
+//! Log versions, which define the operations that the log may contain and how they are applied. No I/O.
 //!
-//! They are this store's own; clients are told etcd's ([`crate::ETCD_VERSION`]). A cluster begins at the first, and goes on to a later one
-//! by an entry, once all its members know that. Whatever would make two builds apply an entry differently gets a version here, and
-//! apply asks for it.
-//! Invariant: a cluster's version never falls, and no member applies an entry of a version that it does not know.
+//! They are internal to this store; clients see etcd's version ([`crate::ETCD_VERSION`]). A cluster starts at the first version
+//! and moves to a later one through a log entry, once all members support it. Any change that would make two builds apply an
+//! entry differently needs a new version here, which the apply code checks.
+//! Invariant: a cluster's version never decreases, and no member applies an entry of a version that it does not support.
 
 /// A version of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl LogVersion {
 pub enum TooOld {
     /// The cluster has a version that it does not know.
     #[error(
-        "this member is too old for its cluster, whose log is of version {cluster} where it knows {own} at most: start it with a newer \
+        "this member is too old for its cluster, which uses log version {cluster}; this build supports up to {own}: start it with a newer \
          build"
     )]
     Version {
@@ -46,7 +46,7 @@ pub enum TooOld {
     },
     /// The entry at this index has an operation that it does not know.
     #[error(
-        "this member is too old for entry {0} of its cluster's log, whose operation it does not know: start it with a newer build"
+        "this member is too old for entry {0} of its cluster's log, whose operation it does not support: start it with a newer build"
     )]
     Operation(u64),
 }

@@ -1,9 +1,9 @@
-//! Threads that are busy wait for their turn.
+//! Switches busy threads to the `SCHED_BATCH` scheduling policy.
 //!
-//! Linux lets a thread that wakes take the processor from whoever has it. Where all processors are taken, a client on the same machine is
-//! then interrupted by each of its requests, and each is served alone: with a change of thread, a round of the members and a write to the
-//! disk of its own. Under `SCHED_BATCH` (sched(7)) a thread that wakes takes a free processor as before, but waits for one that is taken, and
-//! finds several requests. That costs a request that is alone some milliseconds beside programs that never rest, so it is for busy threads only.
+//! Linux lets a waking thread preempt the running one. When all CPUs are busy, a client on the same machine is then preempted by
+//! each of its own requests, and each is served alone, with its own context switch, replication round and disk write. Under
+//! `SCHED_BATCH` (sched(7)) a waking thread still takes an idle CPU but waits for a busy one, and then finds several requests.
+//! Next to CPU-bound programs this delays a lone request by some milliseconds, so only busy threads use the policy.
 
 #![allow(unsafe_code)]
 

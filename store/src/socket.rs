@@ -1,8 +1,8 @@
-//! Sockets that listen, on a port or in a file, and the files' life.
+//! TCP and Unix socket listeners, and the lifecycle of socket files.
 //!
-//! In comes an [`Address`]; out come connections. Invariant: a socket's file is there as long as its
-//! listener, and goes with it; one that a killed process left behind hinders nobody, and what belongs
-//! to somebody else is not touched.
+//! Binds an [`Address`] and accepts connections.
+//! Invariant: a socket file exists exactly as long as its listener. A stale one left by a killed process does not block startup,
+//! and a file that belongs to something else is never touched.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,7 +16,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixSocket, UnixStream};
 
-use crate::place::Address;
+use crate::address::Address;
 
 /// Bytes that the kernel has room for in a socket's name.
 const PATH_BYTES_MAX: usize = 107;
@@ -75,7 +75,7 @@ pub(crate) fn watch_over(stream: &TcpStream) {
     };
     // Without it the connection still works; its end is noticed later.
     if let Err(error) = set() {
-        tracing::debug!(%error, "a connection is not watched");
+        tracing::debug!(%error, "cannot enable keepalive on a connection");
     }
 }
 
@@ -86,16 +86,16 @@ pub enum BindError {
     #[error(transparent)]
     Port(#[from] io::Error),
     /// The file is something that only its owner may take away.
-    #[error("what lies there is no socket: move it away, or name another file")]
+    #[error("the path exists and is not a socket: move it away, or choose another path")]
     NoSocket,
     /// A process answers there.
-    #[error("another process listens there: end it, or name another file")]
+    #[error("another process is listening on the socket: stop it, or choose another path")]
     Taken,
     /// The kernel does not take such a long name.
-    #[error("the path of a socket has at most {PATH_BYTES_MAX} bytes: name a shorter one, or one in the working directory")]
+    #[error("a socket path can have at most {PATH_BYTES_MAX} bytes: choose a shorter one, or one in the working directory")]
     TooLong,
     /// The file cannot be made.
-    #[error("the socket's file cannot be made: its folder must be there, and this user must be allowed to write in it")]
+    #[error("cannot create the socket file: its directory must exist and be writable by this user")]
     File(#[source] io::Error),
 }
 
@@ -196,7 +196,7 @@ impl Drop for SocketFile {
         if identity(&self.path).is_ok_and(|found| found == self.identity)
             && let Err(error) = remove(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a socket's file");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove a socket file");
         }
     }
 }

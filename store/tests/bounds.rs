@@ -1,5 +1,4 @@
-//! That the store stays in its bounds, whatever its clients do: watchers that never read, leases by the thousand,
-//! values as large as they may be.
+//! Tests that resource use stays bounded whatever clients do: watchers that never read, thousands of leases, maximum-size values.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -24,9 +23,9 @@ use tonic::{Code, Streaming};
 
 mod common;
 use common::{Running, own_address};
-#[path = "common/alone.rs"]
-mod alone;
-use alone::{channel, member, member_with, within};
+#[path = "common/single_member.rs"]
+mod single_member;
+use single_member::{channel, member, member_with, within};
 #[path = "common/heap.rs"]
 mod heap;
 

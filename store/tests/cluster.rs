@@ -1,5 +1,5 @@
-//! Three members in one process, over mutual TLS on loopback: replication, loss of the leader,
-//! restart, and a member so far behind that it needs a snapshot.
+//! Tests of three members in one process, over mutual TLS on loopback: replication, leader loss, restart, and a member so far
+//! behind that it needs a snapshot.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Whom a member holds up that waits at a fail point: etcd's suites make sure of that. Points are a process's, so one test has all.
+//! Tests which requests a member blocks while it sleeps at a fail point, which etcd's suites verify. Fail points are
+//! process-wide, so one test covers them all.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

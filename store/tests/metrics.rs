@@ -1,4 +1,4 @@
-//! What a member tells of itself to who monitors it: all that etcd 3.6 tells, and figures that follow what happens.
+//! Tests that a member exports every metric of etcd 3.6, and that the values reflect its activity.
 #![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
@@ -13,9 +13,9 @@ use tonic::transport::Channel;
 
 mod common;
 use common::Running;
-#[path = "common/alone.rs"]
-mod alone;
-use alone::{channel, member, within};
+#[path = "common/single_member.rs"]
+mod single_member;
+use single_member::{channel, member, within};
 
 /// What etcd 3.6 shows once a member has answered a read, a write and a check, by what the names begin with.
 const ETCDS: [(&str, &str); 14] = [

@@ -1,5 +1,5 @@
-//! What an operator does to running members, without TLS: joins and removals, snapshots, quotas,
-//! users, and going on alone; and what the pages over HTTP say.
+//! Tests of operator tasks on running members, without TLS: joins and removals, snapshots, quotas, users, `--force-new-cluster`,
+//! and the HTTP endpoints.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

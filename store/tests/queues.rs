@@ -1,4 +1,4 @@
-//! What clients see of locks and elections, and of progress told on a stream of watches, on one running member.
+//! Tests of locks, elections and watch progress notifications, as clients of a single member see them.
 #![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
@@ -17,14 +17,14 @@ use tonic::transport::Channel;
 
 mod common;
 use common::Running;
-#[path = "common/alone.rs"]
-mod alone;
-use alone::within;
+#[path = "common/single_member.rs"]
+mod single_member;
+use single_member::within;
 
 /// A member and a way to it.
 async fn member(folder: &tempfile::TempDir) -> (Running, Channel) {
-    let handle = alone::member(folder).await;
-    let channel = alone::channel(&handle).await;
+    let handle = single_member::member(folder).await;
+    let channel = single_member::channel(&handle).await;
     (handle, channel)
 }
 

@@ -1,4 +1,4 @@
-//! Clusters that are restored from snapshots: more than once, as after a second accident, and by mistake not all members alike.
+//! Tests of clusters restored from snapshots: repeatedly, as after a second incident, and inconsistently across members.
 #![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};

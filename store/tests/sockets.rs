@@ -1,4 +1,4 @@
-//! Members whose clients and peers come in through sockets' files instead of ports.
+//! Tests of members that serve clients and peers on Unix sockets instead of TCP ports.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
-use kontiki_store::{Address, Options, Place, Service, StartError, backup};
+use kontiki_store::{Address, EndpointUrl, Options, Service, StartError, backup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
@@ -21,12 +21,12 @@ use certificates::certificates;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-fn file(path: &Path, tls: bool) -> Place {
-    Place { address: Address::File(path.to_owned()), tls }
+fn file(path: &Path, tls: bool) -> EndpointUrl {
+    EndpointUrl { address: Address::File(path.to_owned()), tls }
 }
 
 /// A member alone whose peers would come in on a port.
-fn alone(folder: &Path, client: Place) -> Options {
+fn alone(folder: &Path, client: EndpointUrl) -> Options {
     let peer = std::net::SocketAddr::new(own_address(), 2380);
     let mut options = Options::new("a", folder.join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
@@ -131,14 +131,14 @@ async fn a_file_that_is_in_use_or_no_socket_refuses_the_start_and_says_what_to_d
     std::fs::write(&path, "precious").unwrap();
     let expected = "cannot listen for clients on";
     let told = refusal(path.clone()).await;
-    assert!(told.starts_with(expected) && told.contains("no socket: move it away"), "{told}");
+    assert!(told.starts_with(expected) && told.contains("not a socket: move it away"), "{told}");
     std::fs::remove_file(&path).unwrap();
     let other = std::os::unix::net::UnixListener::bind(&path).unwrap();
     let told = refusal(path.clone()).await;
-    assert!(told.contains("another process listens there: end it"), "{told}");
+    assert!(told.contains("another process is listening on the socket: stop it"), "{told}");
     drop(other);
     let told = refusal(folder.path().join("none/s")).await;
-    assert!(told.contains("its folder must be there"), "{told}");
+    assert!(told.contains("its directory must exist"), "{told}");
     let told = refusal(folder.path().join("s".repeat(108))).await;
     assert!(told.contains("at most 107 bytes"), "{told}");
 }

@@ -1,4 +1,4 @@
-//! What clients see of users and their tokens where there are several members: each knows what any of them has acknowledged.
+//! Tests of users and tokens in multi-member clusters: every member sees the changes that any member has acknowledged.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
@@ -26,9 +26,9 @@ use tonic::{Request, Streaming};
 
 mod common;
 use common::{Running, own_address};
-#[path = "common/alone.rs"]
-mod alone;
-use alone::{channel, within};
+#[path = "common/single_member.rs"]
+mod single_member;
+use single_member::{channel, within};
 #[path = "common/certificates.rs"]
 mod certificates;
 
@@ -128,7 +128,7 @@ async fn users_and_tokens_of_one_member_are_known_to_the_next_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_that_nobody_knows_refuses_a_watch_and_not_its_stream() {
     let folder = tempfile::tempdir().unwrap();
-    let member = alone::member(&folder).await;
+    let member = single_member::member(&folder).await;
     let way = channel(&member).await;
     begin_users(&way).await;
     let mut stream = watches(&way, "letters.7").await;
@@ -302,7 +302,7 @@ async fn the_gateway_says_that_a_certificate_names_no_user_there() {
         options.certificates_name_users = true;
         options.bcrypt_cost = 4;
     };
-    let member = alone::member_with(&folder, secure).await;
+    let member = single_member::member_with(&folder, secure).await;
     for (path, body) in [
         ("auth/user/add", r#"{"name":"root","password":"secret"}"#),
         ("auth/role/add", r#"{"name":"root"}"#),

@@ -1,5 +1,5 @@
-//! Members that know different versions of the log, in one cluster: it goes on to the later one with the last of them, and takes no
-//! earlier one back.
+//! Tests of clusters whose members support different log versions: the cluster upgrades once the last member does, and then
+//! rejects older members.
 #![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};

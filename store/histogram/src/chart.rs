@@ -1,4 +1,4 @@
-//! Several histograms side by side, as text.
+//! Renders several histograms side by side as text.
 
 use std::fmt;
 

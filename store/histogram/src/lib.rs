@@ -1,8 +1,8 @@
-//! How often numbers of each size were seen, in the place of the crate of the same name.
+//! A small histogram that replaces the `base2histogram` crate.
 //!
-//! openraft notes so how many entries it sends at a time. The crate that it names makes tables for
-//! sixteen precisions at its first use, 26 MB in every process, of which openraft reads the smallest.
-//! This one has what openraft calls, and one precision: powers of two.
+//! openraft uses it to record how many entries it sends at a time. On first use the original crate builds tables for sixteen
+//! precisions, 26 MB in every process, of which openraft reads only the smallest. This crate implements the API that openraft
+//! calls, with one precision: powers of two.
 
 mod chart;
 mod percentiles;

@@ -1,4 +1,4 @@
-//! Below what size which shares of the numbers are.
+//! Percentiles of a histogram.
 
 use std::fmt;
 

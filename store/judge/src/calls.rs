@@ -1,4 +1,4 @@
-//! What a client asks next: reads, writes and transactions on a few keys.
+//! Generates a client's next request: reads, writes and transactions on a few keys.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What clients asked and what they were told, in the order in which it happened.
+//! The history of a run: client requests and their responses, in the order in which they occurred.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl History {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
         let begin = inner.clock;
-        self.trace.note(format_args!("{client} asks {begin}: {call:?}"));
+        self.trace.note(format_args!("{client} sends {begin}: {call:?}"));
         inner.operations.insert(begin, Operation { call, begin, end: None });
         begin
     }
@@ -116,7 +116,7 @@ impl History {
     pub fn answered(&self, number: u64, answer: Answer) {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
-        self.trace.note(format_args!("answer to {number}: {answer:?}"));
+        self.trace.note(format_args!("response to {number}: {answer:?}"));
         inner.last_revision = inner.last_revision.max(answer.revision);
         if let Some(operation) = inner.operations.get_mut(&number) {
             operation.end = Some((inner.clock, answer));
@@ -125,12 +125,12 @@ impl History {
 
     /// Whether it had an effect is not known.
     pub fn unknown(&self, number: u64, error: &dyn std::error::Error) {
-        self.trace.note(format_args!("no answer to {number}: {error}"));
+        self.trace.note(format_args!("no response to {number}: {error}"));
     }
 
     /// It certainly had no effect.
     pub fn refused(&self, number: u64) {
-        self.trace.note(format_args!("refusal of {number}"));
+        self.trace.note(format_args!("rejection of {number}"));
         self.inner.lock().operations.remove(&number);
     }
 

@@ -1,7 +1,7 @@
-//! One judge for the store's simulation and for its real processes.
+//! Consistency checkers shared by the store's simulation and by the tests of real processes.
 //!
-//! In: what clients asked ([`calls`]) and were told, in etcd's messages ([`wire`]), kept as a [`history`]. Out: a sentence about
-//! what is wrong ([`check`]). It knows nothing of the store's inside, and no program that is released has it.
+//! Client requests ([`calls`]) and responses, converted to and from etcd's messages ([`wire`]), are recorded in a [`history`].
+//! [`check`] describes any violation. The crate does not depend on the store's internals and is not part of any released binary.
 
 pub mod calls;
 pub mod check;

@@ -1,4 +1,4 @@
-//! What happened, line by line, and when: in a simulation the same for the same seed, byte for byte.
+//! A timestamped event log of a run. In the simulation, the same seed produces the same trace, byte for byte.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};

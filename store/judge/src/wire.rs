@@ -1,4 +1,4 @@
-//! Requests and answers of a history as etcd's messages, and back.
+//! Converts the requests and responses of a history to and from etcd's messages.
 
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb::{self as pb, compare, request_op::Request, response_op::Response};

@@ -1,10 +1,10 @@
-//! How users, roles and permissions change.
+//! Applies changes to users, roles and permissions.
 
 use kontiki_proto::authpb;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1::auth_change::Change;
 
-use super::permit::Interval;
+use super::permissions::Interval;
 use super::{Auth, Caller, ROOT, User};
 use crate::error::Error;
 

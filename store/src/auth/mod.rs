@@ -1,11 +1,11 @@
-//! Users, roles and permissions: etcd's, as a value that changes only through the log.
+//! etcd's users, roles and permissions, as a value that changes only through the Raft log.
 //!
-//! In come changes and requests with the user who makes them; out come the next value, or etcd's
-//! error. Passwords are hashed before they reach the log. Invariant: while it is enabled there is a
-//! user `root` with the role `root`, who may do everything.
+//! Takes changes and requests together with the calling user, and returns the next value or etcd's error. Passwords are hashed
+//! before they reach the log.
+//! Invariant: while authentication is enabled, a user `root` exists with the role `root`, which permits everything.
 
 mod change;
-pub mod permit;
+pub mod permissions;
 pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,10 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 use prost::Message;
 
 use crate::error::Error;
+
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::permissions as permit;
 
 /// The user, and the role, that may do everything.
 pub const ROOT: &str = "root";

@@ -1,5 +1,4 @@
-//! What stands for a user after the password was checked: simple tokens, which the members remember,
-//! or JSON web tokens, which they verify.
+//! Authentication tokens, issued after a password check: simple tokens, which the members store, or JWTs, which they verify.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -63,7 +62,7 @@ impl Tokens {
         match parts.next().unwrap_or_default() {
             "" | "simple" => Ok(Self::Simple(Simple { ttl: simple_ttl, known: Mutex::default() })),
             "jwt" => Jwt::new(parts).map(|jwt| Self::Jwt(Box::new(jwt))),
-            other => Err(TokenError::Option(format!("unknown kind {other:?}"))),
+            other => Err(TokenError::Option(format!("unknown token type {other:?}"))),
         }
     }
 
@@ -175,14 +174,15 @@ impl Jwt {
     fn new<'a>(options: impl Iterator<Item = &'a str>) -> Result<Self, TokenError> {
         let mut values: HashMap<&str, &str> = HashMap::new();
         for option in options {
-            let (key, value) = option.split_once('=').ok_or_else(|| TokenError::Option(format!("{option:?} is no KEY=VALUE")))?;
+            let (key, value) =
+                option.split_once('=').ok_or_else(|| TokenError::Option(format!("{option:?} is not of the form KEY=VALUE")))?;
             values.insert(key, value);
         }
         let missing = |what: &str| TokenError::Option(format!("{what} is missing"));
         let method = values.get("sign-method").ok_or_else(|| missing("sign-method"))?;
         let algorithm: Algorithm = method.parse().map_err(|_| TokenError::Option(format!("unknown sign-method {method:?}")))?;
         let ttl = values.get("ttl").map_or(Ok(Duration::from_secs(300)), |ttl| {
-            crate::duration::parse(ttl).ok_or_else(|| TokenError::Option(format!("ttl {ttl:?} is no duration")))
+            crate::duration::parse(ttl).ok_or_else(|| TokenError::Option(format!("ttl {ttl:?} is not a valid duration")))
         })?;
         let private = values.get("priv-key").copied().filter(|path| !path.is_empty());
         let public = values.get("pub-key").copied().filter(|path| !path.is_empty());

@@ -1,4 +1,4 @@
-//! CRC-32C: the checksum by which etcd's tools tell one snapshot from another. (`crc32fast` has only that of zip and Ethernet.)
+//! CRC-32C, which etcd's tools use to identify a snapshot. (`crc32fast` implements only the CRC-32 of zip and Ethernet.)
 
 /// The polynomial of RFC 3720 with its bits turned round.
 const POLYNOMIAL: u32 = 0x82f6_3b78;

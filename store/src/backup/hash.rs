@@ -1,7 +1,8 @@
-//! The hash by which etcd's tools compare members, and a member with a snapshot: `etcdctl endpoint hashkv`, `etcdutl hashkv`.
+//! The hash that etcd's tools use to compare members with each other or with a snapshot: `etcdctl endpoint hashkv` and
+//! `etcdutl hashkv`.
 //!
-//! It is the checksum of all changes up to a revision, one behind the other as etcd's file has them. Here they lie by key. So each
-//! is summed up by itself, the sums alone are brought into order, and then joined.
+//! It is the checksum of all changes up to a revision, concatenated in the order of etcd's file. This store orders them by key,
+//! so each change is checksummed separately, only the checksums are sorted, and they are then combined.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,7 +15,7 @@ use rocksdb::ReadOptions;
 use super::checksum::Crc32c;
 use super::order::{self, Change};
 use super::sort::{Sorted, Sorter};
-use super::{BackupError, describe, version};
+use super::{BackupError, schema, version};
 use crate::error::Error;
 use crate::limits::HASHED_BYTES_MAX;
 use crate::state::database::{CLEANED, Database, KEYS, StateError};
@@ -66,7 +67,7 @@ impl Hashes {
         };
         match hashed() {
             Ok(hashed) => hashed.into_iter().for_each(|hashed| self.remember(hashed)),
-            Err(error) => tracing::warn!(%error, "cannot hash the history that is compacted"),
+            Err(error) => tracing::warn!(%error, "cannot hash the history being compacted"),
         }
     }
 
@@ -103,7 +104,7 @@ fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Re
     let file = File::options().read(true).write(true).create_new(true).open(folder.path().join("sorted"))?;
     let (sorted, is_anything_there) = sort(database, file, revision, compacted)?;
     let mut hash = Crc32c::default();
-    hash.add(describe::KEYS.as_bytes());
+    hash.add(schema::KEYS.as_bytes());
     order::each(database, sorted, compacted, &mut |place, change| {
         let summed = change.parts().and_then(|(_, known)| Summed::read(known)).ok_or(StateError::Damaged("version"))?;
         let counts = match summed.counts {

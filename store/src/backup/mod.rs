@@ -1,24 +1,25 @@
-//! Snapshots for operators: the whole state in one file of etcd 3.6's format, and a new cluster made from such a file.
+//! Backup and restore: saves the whole state as one file in etcd 3.6's snapshot format, and creates a cluster from such a file.
 //!
-//! Out goes what etcd would send: a database of bbolt's with etcd's buckets, and its SHA-256. So `etcdutl snapshot restore` makes an
-//! etcd of it, and [`restore`] takes what etcd saved. `bolt` knows pages, `version` and `describe` know what etcd writes into
-//! them, `write` and `read` move it from and to a state. (Members send each other checkpoints instead: see `raft::snapshot`.)
+//! The output is what etcd would send: a bbolt database with etcd's buckets, followed by its SHA-256. `etcdutl snapshot restore`
+//! therefore accepts it, and [`restore`] accepts etcd's snapshots. `bolt` implements the page format, `version` and `schema` the
+//! records that etcd stores in it; `write` and `read` export and import a state. (Members send each other RocksDB checkpoints
+//! instead: see `raft::snapshot`.)
 
 mod bolt;
 mod checksum;
-mod describe;
 mod hash;
-mod missing;
+mod migration;
 mod order;
 mod read;
 mod save;
+mod schema;
 mod send;
 mod sort;
 mod status;
-mod takeover;
-mod transcript;
+mod unapplied;
 mod version;
 mod wal;
+mod wal_mirror;
 mod write;
 
 use std::fs::File;
@@ -32,16 +33,16 @@ use crate::raft::types::Entry;
 use crate::service::identity::{self, Begin};
 use crate::service::{Options, StartError};
 use crate::state::database::{Database, StateError};
-use crate::state::places;
+use crate::state::directories;
 use crate::state::rocks::Budget;
 
 pub(crate) use self::hash::Hashes;
+pub use self::migration::take_over;
 pub(crate) use self::read::read;
 pub use self::save::Client;
 pub use self::send::send;
 pub use self::status::Contents;
-pub use self::takeover::take_over;
-pub(crate) use self::transcript::Transcript;
+pub(crate) use self::wal_mirror::WalMirror;
 pub(crate) use self::write::write;
 
 /// Files are whole sectors, so that etcd's tools know by the length whether a checksum follows.
@@ -61,10 +62,12 @@ pub enum BackupError {
     #[error("the snapshot cannot be read")]
     Pages(#[from] bolt::Error),
     /// The file is something else.
-    #[error("this is no snapshot of etcd's: {0}")]
+    #[error("not an etcd snapshot: {0}")]
     Foreign(&'static str),
     /// The file has no checksum.
-    #[error("the snapshot has no checksum: it is cut off, or a copy from a data directory, which --skip-hash-check takes")]
+    #[error(
+        "the snapshot has no checksum: it is truncated, or was copied from a data directory (use --skip-hash-check for that)"
+    )]
     Unsealed,
     /// The checksum at the end does not match.
     #[error("expected sha256 {expected}, got {found}: the snapshot is damaged")]
@@ -75,13 +78,13 @@ pub enum BackupError {
         found: String,
     },
     /// Whoever asked for it has gone.
-    #[error("nobody waits for the snapshot any more")]
+    #[error("the snapshot request was cancelled")]
     Unwanted,
     /// The member cannot be reached.
     #[error("cannot reach the member")]
     Connect(#[from] tonic::transport::Error),
     /// The member refuses, or breaks off.
-    #[error("the member sends no snapshot")]
+    #[error("the member failed to send a snapshot")]
     Refused(#[from] Box<Status>),
     /// The state cannot be read or written.
     #[error("the state is unusable")]
@@ -90,11 +93,11 @@ pub enum BackupError {
     #[error("cannot restore")]
     Start(#[from] StartError),
     /// An etcd still runs on the data that is to be taken over.
-    #[error("an etcd is running on this data: stop it first")]
+    #[error("etcd is running on this data directory: stop it first")]
     Running,
     /// etcd's database lacks what is in its log.
     #[error(
-        "etcd's log goes to entry {last} and its database only to {applied}: start etcd once more and stop it in order, or \
+        "etcd's log ends at entry {last} but its database at {applied}: start etcd again and shut it down cleanly, or \
          restore a snapshot"
     )]
     Behind {
@@ -105,12 +108,12 @@ pub enum BackupError {
     },
     /// etcd's log is there without its database.
     #[error(
-        "etcd's log is in {0:?} and its database (member/snap/db) is gone: start etcd once more and stop it in order, restore a \
-         snapshot, or remove that log to begin without its data"
+        "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again and shut it down cleanly, restore a \
+         snapshot, or remove that log to start without its data"
     )]
     NoDatabase(PathBuf),
     /// Members of the old cluster hold different things.
-    #[error("etcd has raised the alarm CORRUPT: its members differ; restore a snapshot of the one that is right")]
+    #[error("etcd has raised the CORRUPT alarm: its members differ; restore a snapshot of a healthy member")]
     Corrupt,
     /// There is data already.
     #[error("data-dir {0:?} not empty or could not be read")]
@@ -169,12 +172,12 @@ fn fill(
     file: File,
     target: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&describe::Described) -> Result<(Begin, Vec<Entry>), BackupError>,
+    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
 ) -> Result<Begin, BackupError> {
     let state = target.join("state");
     // An earlier attempt may have ended in the middle.
     remove(&state)?;
-    crate::folder::make(&state)?;
+    crate::directory::make(&state)?;
     let filled = fill_state(file, &state, bump, begin);
     if filled.is_err() {
         remove(&state)?;
@@ -195,13 +198,13 @@ fn fill_state(
     file: File,
     state: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&describe::Described) -> Result<(Begin, Vec<Entry>), BackupError>,
+    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
 ) -> Result<Begin, BackupError> {
-    let database = Database::open(&state.join(places::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
+    let database = Database::open(&state.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
     let (begin, missing) = begin(&read(file, &database)?)?;
     crate::state::restore::prepare(&database, &begin, bump)?;
     crate::state::restore::catch_up(&database, missing)?;
     drop(database);
-    places::finish(state)?;
+    directories::finish(state)?;
     Ok(begin)
 }

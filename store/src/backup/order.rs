@@ -1,7 +1,7 @@
-//! Brings changes, which lie by key, into the order of etcd's file: by revision, and as each revision made them.
+//! Reorders changes, which are stored by key, into the order of etcd's file: by revision, then by sub-revision.
 //!
-//! In come changes from a [`Sorter`](super::sort::Sorter), with whatever is to be known of them; out they come with their places.
-//! etcd keeps the places of what a compaction leaves, and so must whoever compares with it.
+//! Takes changes and their payloads from a [`Sorter`](super::sort::Sorter) and yields each with its sub-revision. etcd preserves
+//! the sub-revisions of the changes that survive a compaction, so this store must too for the two to be comparable.
 
 use std::collections::BTreeMap;
 

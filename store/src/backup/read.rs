@@ -1,4 +1,4 @@
-//! Fills the state of a new cluster from a snapshot's file, whoever made it.
+//! Imports a snapshot file, written by etcd or by this store, into the state of a new cluster.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,7 +9,7 @@ use kontiki_proto::mvccpb::KeyValue;
 use prost::Message;
 use rocksdb::{ReadOptions, WriteBatch};
 
-use super::describe::{self, Described};
+use super::schema::{self, SnapshotMetadata};
 use super::{BackupError, bolt, version};
 use crate::auth::Auth;
 use crate::state::compact;
@@ -22,11 +22,11 @@ use crate::state::keys;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Reads a file into an empty database. What a crash leaves of it is no state.
-pub fn read(file: File, database: &Database) -> Result<Described, BackupError> {
+pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupError> {
     let reader = bolt::Reader::open(file)?;
-    let (keys, others) = reader.buckets()?.into_iter().partition::<Vec<_>, _>(|bucket| bucket.name == describe::KEYS.as_bytes());
-    let Some(keys) = keys.first() else { return Err(BackupError::Foreign("it has no keys, so that etcd did not make it")) };
-    let mut described = Described::default();
+    let (keys, others) = reader.buckets()?.into_iter().partition::<Vec<_>, _>(|bucket| bucket.name == schema::KEYS.as_bytes());
+    let Some(keys) = keys.first() else { return Err(BackupError::Foreign("it has no key bucket")) };
+    let mut described = SnapshotMetadata::default();
     for bucket in &others {
         reader.each(bucket, |key, value| described.learn(&bucket.name, key, value).map_err(BackupError::Foreign))?;
     }
@@ -45,7 +45,7 @@ fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, c
     let (mut batch, mut growth, mut last) = (WriteBatch::default(), Size::default(), 0);
     let mut record = Vec::new();
     reader.each(bucket, |key, value| {
-        let (place, kv) = version::read(key, value).ok_or(BackupError::Foreign("a version of a key is none"))?;
+        let (place, kv) = version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
         last = kv.mod_revision;
         // etcdutl's `--bump-revision` leaves a revision that changed no key.
         if kv.key.is_empty() {
@@ -68,7 +68,7 @@ fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, c
     Ok(last)
 }
 
-fn write_described(database: &Database, described: &Described, last: i64) -> Result<(), StateError> {
+fn write_described(database: &Database, described: &SnapshotMetadata, last: i64) -> Result<(), StateError> {
     let meta = database.family(META)?;
     let mut batch = WriteBatch::default();
     batch.put_cf(&meta, REVISION, last.max(described.compacted).to_be_bytes());

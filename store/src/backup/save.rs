@@ -1,4 +1,4 @@
-//! The client's side: asks a member for a snapshot and writes it to a file.
+//! Client side of a snapshot: requests it from a member and writes it to a file.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -12,8 +12,8 @@ use tokio::net::UnixStream;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::BackupError;
+use crate::address::{Address, EndpointUrl};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::place::{Address, Place};
 
 /// How a member is reached.
 #[derive(Clone, Debug, Default)]
@@ -50,14 +50,14 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<Channel, BackupError> {
-        let place: Option<Place> = self.endpoint.parse().ok();
-        let Some(Place { address: Address::File(path), tls }) = &place else {
+        let place: Option<EndpointUrl> = self.endpoint.parse().ok();
+        let Some(EndpointUrl { address: Address::File(path), tls }) = &place else {
             let endpoint = Endpoint::from_shared(self.endpoint.clone())?;
             return Ok(self.secured(endpoint, None)?.connect().await?);
         };
         // What HTTP calls the other side matters to nobody there; the scheme says whether there is TLS.
         let endpoint = Endpoint::from_static(if *tls { "https://localhost" } else { "http://localhost" });
-        let endpoint = self.secured(endpoint, place.as_ref().map(Place::host))?;
+        let endpoint = self.secured(endpoint, place.as_ref().map(EndpointUrl::host))?;
         let path = path.clone();
         let connector = tower::service_fn(move |_| {
             let path = path.clone();
@@ -84,7 +84,7 @@ impl Client {
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
-    let Some(folder) = crate::folder::above(file) else { return Ok(()) };
+    let Some(folder) = crate::directory::above(file) else { return Ok(()) };
     // Snapshots also go into folders that may only be written to, and onto filesystems that sync none.
     let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
     match File::open(folder).and_then(|folder| folder.sync_all()) {

@@ -1,4 +1,4 @@
-//! The member's side: makes a snapshot and sends it, with the checksum at its end.
+//! Server side of a snapshot: creates it and streams it, followed by its checksum.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,10 +11,10 @@ use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{BackupError, describe, write};
+use super::{BackupError, schema, write};
 use crate::error::Error;
 use crate::limits::SNAPSHOT_PART_BYTES;
-use crate::metrics::served::Counted;
+use crate::metrics::requests::Counted;
 use crate::state::store::State;
 
 /// Parts that wait to be sent.
@@ -45,7 +45,7 @@ fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static
             Ok(Err(error)) => with_cause(&error),
             Err(error) => error.to_string(),
         };
-        tracing::error!(error = why, "cannot make a snapshot");
+        tracing::error!(error = why, "cannot create a snapshot");
         drop(sender.send(Err(Error::Internal(why).into())).await);
     });
     receiver
@@ -75,7 +75,7 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
 
 /// One answer of the stream; like etcd's it has no header.
 fn part(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
-    pb::SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: describe::STORAGE_VERSION.to_owned() }
+    pb::SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: schema::STORAGE_VERSION.to_owned() }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Sorts records by revision that may be more than memory holds: sorted runs in a file, then all runs at once.
+//! External merge sort by revision, for more records than fit in memory: writes sorted runs to a file, then merges them.
 //!
-//! Records of the same revision keep the order in which they came.
+//! The sort is stable: records with the same revision keep their input order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,10 +1,10 @@
-//! What is in a snapshot's file, in the numbers of `etcdutl snapshot status`.
+//! Summarizes a snapshot file with the statistics of `etcdutl snapshot status`.
 
 use std::collections::HashSet;
 use std::fs::File;
 
 use super::checksum::Crc32c;
-use super::{BackupError, bolt, describe, version};
+use super::{BackupError, bolt, schema, version};
 
 /// What is in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub fn of(file: File) -> Result<Contents, BackupError> {
         reader.each(&bucket, |key, value| {
             hash.add(key);
             hash.add(value);
-            if bucket.name == describe::KEYS.as_bytes() {
-                let (_, kv) = version::read(key, value).ok_or(BackupError::Foreign("a version of a key is none"))?;
+            if bucket.name == schema::KEYS.as_bytes() {
+                let (_, kv) = version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
                 contents.revision = kv.mod_revision;
                 if kv.version == 0 {
                     live.remove(&kv.key)

@@ -1,4 +1,4 @@
-//! Versions of keys as etcd stores them: by revision, and by their place in it. Pure.
+//! etcd's encoding of key versions, which are indexed by revision and sub-revision. No I/O.
 
 use kontiki_proto::mvccpb::KeyValue;
 use prost::Message;

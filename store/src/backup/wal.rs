@@ -1,7 +1,7 @@
-//! etcd's log: its records, whose it is, and what it has behind an index.
+//! etcd's WAL format: its records, the member that owns it, and the entries after a given index.
 //!
-//! A segment is records one behind the other, each with its length before it and zeros up to the next multiple of eight, and
-//! zeros at its end. Each record's checksum continues that of the one before. A new segment says again what is needed.
+//! A segment is a sequence of length-prefixed records, each padded with zeros to a multiple of eight bytes, and ends in zeros.
+//! Each record's checksum continues from that of the previous record. A new segment repeats the records needed to read it.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -212,7 +212,7 @@ pub(super) fn record(segment: &mut impl Read) -> io::Result<Option<Record>> {
 }
 
 fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "etcd's log is damaged, or its last write did not come to its end")
+    io::Error::new(io::ErrorKind::InvalidData, "etcd's log is damaged, or its last write is incomplete")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Makes a snapshot's file from a state that goes on changing.
+//! Writes a snapshot file from a state that keeps changing.
 //!
-//! A checkpoint holds still what is told. Versions lie there by key, and etcd's file has them by revision: they are sorted
-//! beside it. All that is needed meanwhile lies in one folder, which goes at the end.
+//! A checkpoint provides a consistent view. It stores versions by key and etcd's file stores them by revision, so they are sorted
+//! next to it. All temporary files are kept in one directory, which is removed at the end.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -11,8 +11,8 @@ use bytes::Bytes;
 use kontiki_proto::mvccpb::KeyValue;
 use rocksdb::ReadOptions;
 
-use super::describe::{self, KEYS as KEYS_BUCKET};
 use super::order::{self, Change};
+use super::schema::{self, KEYS as KEYS_BUCKET};
 use super::sort::{Sorted, Sorter};
 use super::{BackupError, ROCKSDB_BYTES, bolt, version};
 use crate::state::compact;
@@ -41,7 +41,7 @@ pub fn write_database(database: &Database, folder: &Path, is_wanted: &dyn Fn() -
     // What clients can no longer read is not told; a member removes it only bit by bit.
     compact::clean(database, memory.compacted, compact::STEP, |_| is_wanted())?;
     let mut writer = bolt::Writer::new(BufWriter::new(create(&folder.join("db"))?))?;
-    for (name, pairs) in describe::buckets(&memory).map_err(io::Error::from)? {
+    for (name, pairs) in schema::buckets(&memory).map_err(io::Error::from)? {
         writer.bucket(name.as_bytes(), |put| match name {
             KEYS_BUCKET => {
                 let sorted = sort(database, create(&folder.join("sorted"))?, is_wanted)?;

@@ -1,4 +1,4 @@
-//! Auth: users, roles, permissions, and the tokens that stand for them.
+//! The Auth service: users, roles, permissions and tokens.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,7 +11,7 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 use tonic::{Request, Response, Status};
 use wire_pb::auth_change::Change;
 
-use super::{Services, Shown};
+use super::{Credentials, Services};
 use crate::auth::{Auth, Caller, ROOT};
 use crate::error::Error;
 use crate::kv::Kv;
@@ -82,7 +82,7 @@ impl pb::auth_server::Auth for Services {
     }
 
     async fn auth_status(&self, request: Request<pb::AuthStatusRequest>) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (caller, auth) = self.asked(Shown::of(&request)).await?;
+        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
         Ok(Response::new(pb::AuthStatusResponse { header: self.header(), enabled: auth.enabled, auth_revision: auth.revision }))
     }
@@ -142,7 +142,7 @@ impl pb::auth_server::Auth for Services {
     }
 
     async fn user_get(&self, request: Request<pb::AuthUserGetRequest>) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (caller, auth) = self.asked(Shown::of(&request)).await?;
+        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         let name = request.into_inner().name;
         // Everyone may look at oneself.
         let own = matches!(&caller, Caller::User { name: caller, .. } if **caller == *name);
@@ -154,14 +154,14 @@ impl pb::auth_server::Auth for Services {
     }
 
     async fn user_list(&self, request: Request<pb::AuthUserListRequest>) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let (caller, auth) = self.asked(Shown::of(&request)).await?;
+        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
         let users = auth.users.keys().cloned().collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header(), users }))
     }
 
     async fn role_get(&self, request: Request<pb::AuthRoleGetRequest>) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (caller, auth) = self.asked(Shown::of(&request)).await?;
+        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         let role = request.into_inner().role;
         let has = auth.user(&caller).is_ok_and(|user| user.is_some_and(|user| user.roles.contains(&role)));
         if !has {
@@ -176,7 +176,7 @@ impl pb::auth_server::Auth for Services {
     }
 
     async fn role_list(&self, request: Request<pb::AuthRoleListRequest>) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let (caller, auth) = self.asked(Shown::of(&request)).await?;
+        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
         let roles = auth.roles.keys().cloned().collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.header(), roles }))
@@ -195,7 +195,7 @@ impl Services {
     }
 
     /// Who asks, and the users there are: what was changed through another member a moment ago counts.
-    async fn asked(&self, shown: Shown) -> Result<(Caller, Arc<Auth>), Error> {
+    async fn asked(&self, shown: Credentials) -> Result<(Caller, Arc<Auth>), Error> {
         self.handle.read_index().await?;
         Ok((self.caller(&shown).await?.by_name(), self.auth()))
     }

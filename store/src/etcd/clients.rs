@@ -1,4 +1,4 @@
-//! Counts requests by the version of etcd's API that their client speaks: it says so with each of them.
+//! Counts requests by the etcd API version that the client reports with each request.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Cluster: who the members are, and how that changes.
+//! The Cluster service: lists members and changes the membership.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

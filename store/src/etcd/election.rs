@@ -1,4 +1,4 @@
-//! Election: the first in the queue of a name leads, and its key holds what it proclaims.
+//! The Election service: the first candidate in a name's queue is the leader, and its key holds the proclaimed value.
 
 use std::pin::Pin;
 

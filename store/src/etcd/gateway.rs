@@ -1,7 +1,7 @@
-//! JSON over HTTP for every call: etcd's gRPC gateway, from the descriptors of the services.
+//! etcd's gRPC gateway: JSON over HTTP for every RPC, driven by the service descriptors.
 //!
-//! In comes `POST /v3/kv/put` with a JSON body; it becomes the gRPC request that it stands for and
-//! takes the same way. Byte fields are base64, 64-bit numbers are text, as protobuf's JSON has it.
+//! A request such as `POST /v3/kv/put` with a JSON body is converted to the corresponding gRPC request and takes the same code
+//! path. As in protobuf's JSON mapping, byte fields are base64 and 64-bit integers are strings.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ impl Gateway {
         let mut call = Request::new(request_body(&messages, open));
         *call.method_mut() = Method::POST;
         let uri = format!("/{service}/{}", method.name()).parse();
-        *call.uri_mut() = uri.map_err(|_| Status::internal("a method has an impossible name"))?;
+        *call.uri_mut() = uri.map_err(|_| Status::internal("invalid method name"))?;
         *call.version_mut() = http::Version::HTTP_2;
         call.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         call.headers_mut().extend(metadata(&head.headers));
@@ -155,7 +155,7 @@ impl Gateway {
         while let Some(frame) = frames.next().await {
             answer = Some(frame?);
         }
-        let answer = answer.ok_or_else(|| Status::internal("no answer"))?;
+        let answer = answer.ok_or_else(|| Status::internal("no response"))?;
         Ok(page(StatusCode::OK, JSON, json(&answer)?))
     }
 }

@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz`: etcd's checks and words.
+//! `/health`, `/livez` and `/readyz`, with etcd's checks and messages.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What is answered over HTTP: health, version, metrics, and JSON through the gateway.
+//! The HTTP endpoints: health, version, metrics and the JSON gateway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,35 +12,35 @@ use tonic::body::Body;
 use tonic::service::Routes;
 
 use super::Services;
-use super::facts::Facts;
+use super::cors;
 use super::gateway::Gateway;
+use super::grpc_metrics::Meter;
 use super::health::{self, Check};
-use super::meter::Meter;
-use super::origins;
 use super::serve::Serves;
-use crate::metrics::served::Counted;
-use crate::metrics::{never, pages};
+use super::status_metrics::StatusMetrics;
+use crate::metrics::requests::Counted;
+use crate::metrics::{always_zero, endpoints};
 
 /// The pages.
-pub(super) struct Pages {
+pub(super) struct HttpEndpoints {
     services: Services,
     registry: Mutex<Registry>,
-    asked: pages::Pages,
+    asked: endpoints::Pages,
     gateway: Option<Gateway>,
 }
 
 const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
-impl Pages {
+impl HttpEndpoints {
     pub(super) fn new(services: Services, routes: Routes, meter: &Arc<Meter>) -> Self {
         let mut registry = Registry::default();
         services.handle.register_metrics(&mut registry);
         meter.register(&mut registry);
-        registry.register_collector(Box::new(Facts(services.handle.clone())));
+        registry.register_collector(Box::new(StatusMetrics(services.handle.clone())));
         process::register(&mut registry);
-        never::register(&mut registry);
-        let asked = pages::Pages::default();
+        always_zero::register(&mut registry);
+        let asked = endpoints::Pages::default();
         asked.register(&mut registry);
         let gateway = services.handle.core.options.gateway.then(|| Gateway::new(routes)).flatten();
         Self { services, registry: Mutex::new(registry), asked, gateway }
@@ -56,7 +56,7 @@ impl Pages {
         let Some(origins) = origins.filter(|_| matches!(serves, Serves::Everything | Serves::Http)) else {
             return self.respond(request, serves).await;
         };
-        let origin = origins::allowed(origins, request.headers());
+        let origin = cors::allowed(origins, request.headers());
         let mut answer = if request.method() == Method::OPTIONS {
             // So a browser asks first whether it may send something else.
             Response::new(Body::empty())
@@ -64,7 +64,7 @@ impl Pages {
             self.respond(request, serves).await
         };
         if let Some(origin) = origin {
-            origins::allow(answer.headers_mut(), origin);
+            cors::allow(answer.headers_mut(), origin);
         }
         answer
     }
@@ -118,7 +118,7 @@ impl Pages {
         self.asked.written(text.is_ok());
         match text {
             Ok(text) => page(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),
-            Err(_) => page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "metrics cannot be written\n".to_owned()),
+            Err(_) => page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "cannot encode metrics\n".to_owned()),
         }
     }
 

@@ -1,4 +1,4 @@
-//! KV: reads, writes, transactions, compaction.
+//! The KV service: reads, writes, transactions and compaction.
 
 use std::pin::Pin;
 

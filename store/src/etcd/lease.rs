@@ -1,4 +1,4 @@
-//! Lease: grant, revoke, keep alive, time to live.
+//! The Lease service: grant, revoke, keep-alive and time to live.
 
 use std::pin::Pin;
 
@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Services, Shown};
+use super::{Credentials, Services};
 use crate::kv::Kv;
 
 /// Answers to keep-alives that wait for a client.
@@ -31,7 +31,7 @@ impl pb::lease_server::Lease for Services {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let leader = super::watch::Leader::of(&request, &self.handle);
-        let (services, shown) = (self.clone(), Shown::of(&request));
+        let (services, shown) = (self.clone(), Credentials::of(&request));
         let mut requests = request.into_inner();
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {

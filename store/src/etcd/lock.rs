@@ -1,4 +1,4 @@
-//! Lock: held by the first in the queue of a name.
+//! The Lock service: the first waiter in a name's queue holds the lock.
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::v3lockpb::lock_server::Lock;

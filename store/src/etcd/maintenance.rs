@@ -1,4 +1,4 @@
-//! Maintenance: status, alarms, defragmentation, hashes, snapshots, leadership.
+//! The Maintenance service: status, alarms, defragmentation, hashes, snapshots and leadership transfer.
 
 use std::pin::Pin;
 
@@ -12,7 +12,7 @@ use tonic_health::ServingStatus;
 use super::Services;
 use crate::error::Error;
 use crate::kv::Kv;
-use crate::metrics::served::Counted;
+use crate::metrics::requests::Counted;
 
 /// How clients ask for the health of all services.
 const ALL_SERVICES: &str = "";
@@ -35,7 +35,7 @@ impl pb::maintenance_server::Maintenance for Services {
         handle.admin()?;
         let defragment = async move {
             if handle.core.options.leaves_to_defragment {
-                tracing::warn!(reason = "defrag is active", "clients that ask are sent elsewhere");
+                tracing::warn!(reason = "defrag is active", "gRPC health service reports NOT_SERVING");
                 health.set_service_status(ALL_SERVICES, ServingStatus::NotServing).await;
             }
             let done = handle.defragment().await;

@@ -1,32 +1,32 @@
-//! The etcd v3 services over a running member, and HTTP beside them on the same ports.
+//! The etcd v3 gRPC services of a running member, and the HTTP endpoints on the same ports.
 //!
-//! In come gRPC requests on the client port; each is one call of [`crate::kv::Kv`] on behalf of the
-//! user whom its token or certificate names. Beside them are server reflection, the standard health
-//! service, and over HTTP health, version, metrics and the gateway from JSON.
+//! Each gRPC request on the client port becomes one call of [`crate::kv::Kv`] on behalf of the user that its token or certificate
+//! identifies. The port also serves reflection, the standard gRPC health service and, over HTTP, health, version, metrics and the
+//! JSON gateway.
 //! Invariant: messages, codes and error texts are etcd's, so that every etcd client works.
 
 mod auth;
 mod clients;
 mod cluster;
+mod cors;
 mod election;
-mod facts;
+mod executor;
 mod gateway;
+mod grpc_metrics;
 mod health;
 mod http;
 mod kv;
-mod kv_frequent;
+mod kv_fast_path;
 mod lease;
 mod lock;
 mod maintenance;
-mod meter;
-mod origins;
 mod progress;
 mod queue;
 mod reply;
 mod serve;
-mod turns;
+mod status_metrics;
 mod watch;
-mod watch_told;
+mod watch_response;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -59,12 +59,12 @@ const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
 /// What a request shows of who makes it. Whose token it is may change while a stream lasts.
 #[derive(Clone)]
-struct Shown {
+struct Credentials {
     token: Option<String>,
     name: Option<CommonName>,
 }
 
-impl Shown {
+impl Credentials {
     fn of<T>(request: &Request<T>) -> Self {
         let token = TOKEN_KEYS.iter().find_map(|key| request.metadata().get(*key)).and_then(|token| token.to_str().ok());
         Self {
@@ -77,16 +77,16 @@ impl Shown {
 impl Services {
     /// The member, on behalf of whoever makes a request.
     fn of<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Handle, Error>> + Send + use<'a, T> {
-        let shown = Shown::of(request);
+        let shown = Credentials::of(request);
         async move { self.of_shown(&shown).await }
     }
 
-    async fn of_shown(&self, shown: &Shown) -> Result<Handle, Error> {
+    async fn of_shown(&self, shown: &Credentials) -> Result<Handle, Error> {
         Ok(self.handle.on_behalf_of(self.caller(shown).await?))
     }
 
     /// Who shows this.
-    async fn caller(&self, shown: &Shown) -> Result<Caller, Error> {
+    async fn caller(&self, shown: &Credentials) -> Result<Caller, Error> {
         let state = &self.handle.core.state;
         let named = |name: &CommonName| Caller::User { name: name.0.clone(), revision: None };
         let by_certificate = || Ok(shown.name.as_ref().map_or(Caller::Anonymous, named));

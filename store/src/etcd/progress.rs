@@ -1,9 +1,9 @@
-//! How far the watches of one stream have come, and when that may be told to all of them at once.
+//! Tracks the progress of a stream's watches and decides when one progress notification can be sent for all of them.
 //!
-//! In come positions, as events and notifications enter the stream; out comes the revision that answers a
-//! client's request for progress, or nothing yet.
-//! Invariant: what is told lies before nothing that any watch of the stream was told already, and after
-//! everything that any of them has still to hear.
+//! Takes watch positions as events and notifications enter the stream. Returns the revision that answers a client's progress
+//! request, or nothing if the request has to wait.
+//! Invariant: the reported revision is not lower than any revision already sent to a watch of the stream, and none of the watches
+//! still has to receive an event at or below it.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
-//! The queue behind locks and elections: keys under one prefix, first come first served.
+//! The FIFO queue behind locks and elections, stored as keys under one prefix.
 //!
-//! In comes a name and a lease; out comes a place in the queue of that name, and the wait until it is the first.
-//! A place is a key that lives as long as its lease, so whoever dies leaves the queue. Keys are laid out as etcd's
-//! client library lays them out, so that its users and this service's stand in the same queue.
-//! Invariant: at one revision at most one place is the first.
+//! Given a name and a lease, adds an entry to that name's queue and waits until it is the first. An entry is a key attached to
+//! the lease, so a client that dies leaves the queue. The key layout is that of etcd's client library, so its users and this
+//! service's users share one queue.
+//! Invariant: at any revision at most one entry is the first.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kontiki_proto::etcdserverpb as pb;

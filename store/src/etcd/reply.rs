@@ -1,4 +1,4 @@
-//! The bodies of answers: a message in pieces, messages that come by and by, or what tonic made.
+//! Response bodies: one message in chunks, a stream of messages, or a body produced by tonic.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::room;
+use crate::buffer_pool;
 use crate::state::shared::{Encoded, Shared};
 
 /// Bytes before each message: whether it is compressed, and its length.
@@ -57,7 +57,7 @@ impl Reply {
         if let Some(first) = own.first_mut() {
             first[1..HEAD_BYTES].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
         }
-        let own = own.into_iter().rev().map(room::written).collect();
+        let own = own.into_iter().rev().map(buffer_pool::written).collect();
         let mut response = Response::new(Self::Message(Left { own, shared: shared.map(|shared| (shared, 0)), ended: false }));
         response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
         response
@@ -67,7 +67,7 @@ impl Reply {
 /// Adds a message with its head; `rest` is what is encoded of it already.
 pub(super) fn put_message(message: &impl Message, rest: &[u8], into: &mut Vec<u8>) {
     let length = message.encoded_len() + rest.len();
-    room::reserve(into, HEAD_BYTES + length);
+    buffer_pool::reserve(into, HEAD_BYTES + length);
     into.put_u8(0);
     into.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(into);

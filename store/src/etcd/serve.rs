@@ -1,4 +1,4 @@
-//! Takes clients' connections and leads each request to the service or the page that answers it.
+//! Accepts client connections and routes each request to its gRPC service or HTTP endpoint.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -21,15 +21,15 @@ use tonic::service::Routes;
 use tower::Service;
 
 use super::clients::Client;
-use super::http::Pages;
-use super::kv_frequent::Frequent;
-use super::meter::Meter;
+use super::executor::{Calls, ConnectionTask};
+use super::grpc_metrics::Meter;
+use super::http::HttpEndpoints;
+use super::kv_fast_path::FastPath;
 use super::reply::Reply;
-use super::turns::{Calls, Turns};
 use super::watch::WatchServer;
 use super::{CommonName, Services};
+use crate::coalescing::CoalescingIo;
 use crate::error::Error;
-use crate::gathering::Gathering;
 use crate::limits::{CLIENT_ANSWER_BYTES_MAX, CLIENT_HEADERS_TIMEOUT};
 use crate::service::{Handle, Options};
 use crate::tls::{self, Connection};
@@ -78,7 +78,7 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Ar
     let (keys, routes, request_bytes_max) = (keys(&services), routes(&services, health_service), largest_request(&services));
     let options = &handle.core.options;
     let meter = Arc::new(Meter::new(options.extensive_metrics, options.slow_request));
-    let pages = Arc::new(Pages::new(services, routes.clone(), &meter));
+    let pages = Arc::new(HttpEndpoints::new(services, routes.clone(), &meter));
     for listener in listeners {
         let config = config.clone().filter(|_| listener.tls);
         let (keys, routes, pages, meter) = (keys.clone(), routes.clone(), pages.clone(), meter.clone());
@@ -121,7 +121,7 @@ where
     let reflection = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
     match reflection.build_v1() {
         Ok(reflection) => routes = routes.add_service(reflection),
-        Err(error) => tracing::error!(%error, "there is no server reflection"),
+        Err(error) => tracing::error!(%error, "cannot set up server reflection"),
     }
     routes.prepare()
 }
@@ -145,7 +145,7 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
         tracing::info!(traffic, %address, "serving client traffic insecurely; this is strongly discouraged!");
     }
     if !address.is_callable() {
-        tracing::warn!(%address, "clients of etcd cannot call a file of this name; use letters, digits, dots and at most one colon");
+        tracing::warn!(%address, "etcd clients cannot dial this socket name; use letters, digits, dots and at most one colon");
     }
     let callers = tls::Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: listener.clear };
     let name_users = front.pages.services().handle.core.options.certificates_name_users;
@@ -179,13 +179,13 @@ fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
 }
 
 async fn converse(connection: Connection, front: Front, stop: CancellationToken) {
-    let (calls, gathering) = (Calls::default(), Gathering::new(connection));
+    let (calls, gathering) = (Calls::default(), CoalescingIo::new(connection));
     let builder = builder(&front.pages.services().handle.core.options, &calls);
     let serving = builder.serve_connection(TokioIo::new(gathering.clone()), front);
     tokio::select! {
         biased;
         // Whoever goes away need not say so.
-        () = Turns::new(serving, gathering, calls) => {}
+        () = ConnectionTask::new(serving, gathering, calls) => {}
         () = stop.cancelled() => {}
     }
 }
@@ -198,7 +198,7 @@ struct Front {
     keys: Keys,
     request_bytes_max: usize,
     routes: Routes,
-    pages: Arc<Pages>,
+    pages: Arc<HttpEndpoints>,
     meter: Arc<Meter>,
     /// Who is at the other end of a connection: mostly one client.
     client: OnceLock<Arc<Client>>,
@@ -229,7 +229,7 @@ impl hyper::service::Service<Request<Incoming>> for Front {
             call.ending().end(0, Err(error.code()));
             return Box::pin(std::future::ready(Ok(tonic::Status::from(error).into_http().map(Reply::Other))));
         }
-        let Some(frequent) = Frequent::of(&request) else {
+        let Some(frequent) = FastPath::of(&request) else {
             let answering = self.routes.clone().call(request.map(|body| call.request(body)));
             return Box::pin(async move { Ok(call.response(as_go_says(answering.await?)).map(Reply::Other)) });
         };

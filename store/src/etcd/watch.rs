@@ -1,9 +1,9 @@
-//! Watch: many watches over one stream, all fed by the stream's task.
+//! The Watch service: multiplexes many watches over one stream, all served by the stream's task.
 //!
-//! In come requests and the store's revision, out go responses, many in a piece. Watches that want the same and have come as
-//! far are told the same: it is read and encoded once, and only what names the watch is each one's own. A watch for which there
-//! was nothing is parked until one of its keys changes, and a stream whose watches are all parked hears of no write.
-//! Invariant: one task says everything, so an answer about all watches stands in the right place among their events.
+//! Takes requests and the store's revision, and writes responses, many per chunk. Watches with the same parameters and position
+//! share their events, which are read and encoded once; only the part that identifies the watch is encoded separately. A watch
+//! without events is parked until one of its keys changes, and writes do not wake a stream whose watches are all parked.
+//! Invariant: one task writes all responses, so a response about all watches is ordered correctly among their events.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,13 +24,13 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::progress::Progress;
 use super::reply;
-use super::watch_told::{Gone, Outgoing, Told};
-use super::{Services, Shown};
+use super::watch_response::{EncodedEvents, Gone, Outgoing};
+use super::{Credentials, Services};
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::kv::Kv;
 use crate::limits::{WATCH_QUEUE_MAX, WATCHES_PER_STREAM_MAX};
-use crate::metrics::served::Counted;
+use crate::metrics::requests::Counted;
 use crate::service::Handle;
 use crate::watch::parking::Parked;
 use crate::watch::{History, Position};
@@ -76,13 +76,13 @@ impl WatchServer {
         }
         let (head, body) = request.into_parts();
         if let Some(encoding) = head.headers.get("grpc-encoding").filter(|encoding| *encoding != "identity") {
-            return Err(Status::unimplemented(format!("no message may be compressed, with {encoding:?} or otherwise")));
+            return Err(Status::unimplemented(format!("compressed messages are not supported (encoding {encoding:?})")));
         }
         let decoder = FittingCodec::<pb::WatchResponse, pb::WatchRequest>::default().decoder();
         let requests = Streaming::new_request(decoder, body, None, Some(self.bytes_max));
         let request = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
         let leader = Leader::of(&request, &self.services.handle);
-        let (services, shown) = (self.services.clone(), Shown::of(&request));
+        let (services, shown) = (self.services.clone(), Credentials::of(&request));
         let handle = services.handle.clone();
         let (pieces, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
         let outgoing = Outgoing::new(pieces, self.bytes_max, handle.served().clone());
@@ -156,7 +156,7 @@ struct Watching {
 struct Session {
     services: Services,
     /// Who the client is. It is looked at with each watch: a token may have ended since the last one.
-    shown: Shown,
+    shown: Credentials,
     handle: Handle,
     _counted: Counted,
     outgoing: Outgoing,
@@ -276,7 +276,7 @@ impl Session {
             return Some("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
         (self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX)
-            .then(|| format!("too many watches on one stream: it takes {WATCHES_PER_STREAM_MAX}"))
+            .then(|| format!("too many watches on one stream: the limit is {WATCHES_PER_STREAM_MAX}"))
     }
 
     fn has(&self, id: i64) -> bool {
@@ -324,14 +324,14 @@ impl Session {
     async fn feed(&mut self, current: i64) -> Result<(), Gone> {
         let state = self.handle.core.state.clone();
         // Where the watches before this one were, and what they were told.
-        let mut told: Option<(Position, Told)> = None;
+        let mut told: Option<(Position, EncodedEvents)> = None;
         let (mut ended, mut idle) = (Vec::new(), Vec::new());
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
             let told = match &mut told {
                 Some((before, told)) if *before == watch.position => told,
                 told => {
                     let before = watch.position.clone();
-                    let read = Told::read(before.clone(), state.as_ref(), current).await;
+                    let read = EncodedEvents::read(before.clone(), state.as_ref(), current).await;
                     match read {
                         Ok(read) => &mut told.insert((before, read)).1,
                         Err(lost) => {
@@ -351,7 +351,7 @@ impl Session {
                 idle.push(*id);
             } else {
                 let head = pb::WatchResponse { header: Some(state.header(revision)), watch_id: *id, ..Default::default() };
-                fail_points::pass(Moment::BeforeWatchResponse).await;
+                fail_points::pass(FailPoint::BeforeWatchResponse).await;
                 self.outgoing.tell(head, told, watch.fragment).await?;
                 self.handle.served().events.inc_by(told.count() as u64);
                 self.progress.tell(*id, revision);

@@ -1,8 +1,8 @@
-//! The store in memory: etcd's semantics in the simplest form that is right.
+//! An in-memory store: the simplest correct implementation of etcd's semantics.
 //!
-//! Other crates test against it, and the property tests hold the real store to it. In come etcd's
-//! requests through [`Kv`], out come the same answers as from a cluster of one.
-//! Invariant: [`model::Model`] decides everything; this shell only locks, wakes and measures time.
+//! Other crates test against it, and property tests compare the real store with it. It serves etcd's requests through [`Kv`] with
+//! the same responses as a single-member cluster.
+//! Invariant: all logic is in [`model::Model`]; this wrapper only adds locking, notifications and time.
 
 pub mod model;
 
@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::kv::{Kv, Leadership};
 use crate::mvcc::check;
 use crate::mvcc::range::KeyRange;
-use crate::watch::resume::Way;
+use crate::watch::resume::ResumeMode;
 use crate::watch::{Batch, History, Lost, Watch, start};
 
 /// The identity of the one member.
@@ -112,7 +112,7 @@ impl History for Shared {
 
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
         let state = self.state.lock();
-        let way = Way::of(from, follows, || state.model.compacted())?;
+        let way = ResumeMode::of(from, follows, || state.model.compacted())?;
         let batch = Batch { events: state.model.events(range, from, to), next: to + 1 };
         Ok(way.through_memory(batch, || state.model.compacted()))
     }

@@ -1,4 +1,4 @@
-//! A model of etcd: every version of every key in a sorted map, nothing clever.
+//! A reference model of etcd: every version of every key in a sorted map, without optimizations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

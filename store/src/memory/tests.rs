@@ -1,4 +1,4 @@
-//! What a user of the store sees, on the model: watches, leases, transactions, compaction.
+//! Tests of client-visible behaviour on the model: watches, leases, transactions and compaction.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

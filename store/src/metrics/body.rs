@@ -1,4 +1,4 @@
-//! Counts the bytes of a body on their way, and the messages of gRPC in them.
+//! A body wrapper that counts the bytes and the gRPC messages that pass through it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,4 +1,4 @@
-//! What is done to the state of this member: keys that are put and deleted, versions that compaction removes.
+//! Metrics of changes to this member's state: keys put and deleted, and versions removed by compaction.
 
 use std::time::{Duration, Instant, SystemTime};
 

@@ -1,11 +1,11 @@
-//! What a member counts, under etcd's names, so that existing dashboards read it.
+//! A member's metrics, exported under etcd's names so that existing dashboards work.
 
+pub mod always_zero;
 pub mod body;
 pub mod changes;
-pub mod never;
-pub mod pages;
+pub mod endpoints;
 pub mod peers;
-pub mod served;
+pub mod requests;
 pub mod snapshots;
 
 use std::time::Duration;
@@ -18,8 +18,16 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use self::peers::Peers;
-use self::served::Served;
+use self::requests::Served;
 use self::snapshots::Snapshots;
+
+// Aliases that keep the earlier public paths working.
+#[doc(hidden)]
+pub use self::always_zero as never;
+#[doc(hidden)]
+pub use self::endpoints as pages;
+#[doc(hidden)]
+pub use self::requests as served;
 
 /// The counters of one member; clones share them.
 #[derive(Clone, Debug)]

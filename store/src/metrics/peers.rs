@@ -1,4 +1,4 @@
-//! What goes between this member and each of its peers.
+//! Metrics of the traffic between this member and each of its peers.
 
 use kontiki_metrics::{doubling, histograms};
 use prometheus_client::metrics::counter::Counter;

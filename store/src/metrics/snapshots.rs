@@ -1,4 +1,4 @@
-//! Snapshots between members: sent, received, saved, taken over.
+//! Metrics of snapshots between members: sent, received, saved and applied.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::served::Counted;
+use super::requests::Counted;
 
 type Label = [(&'static str, String); 1];
 

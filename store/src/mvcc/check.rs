@@ -1,4 +1,4 @@
-//! Refuses requests that make no sense, before they reach the log.
+//! Validates requests before they reach the log.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The conditions of a transaction.
+//! Evaluates the comparisons of a transaction.
 
 use std::cmp::Ordering;
 

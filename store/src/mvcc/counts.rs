@@ -1,8 +1,9 @@
-//! How many keys an interval has at a revision, without looking at each: every page of a list says how many keys are left.
+//! Counts the keys of a range at a revision without scanning them. Every page of a list reports how many keys remain.
 //!
-//! All keys are divided into spans. A walk that had to count many divides them further and tells how many each span has; from then
-//! on every key that comes or goes is noted with its span. So nothing is read at a start, and only what somebody counts takes memory.
-//! Invariant: a number is exact or not there. What is not known is left to a walk.
+//! The key space is divided into spans. A scan that had to count many keys splits the spans further and records the count of
+//! each; from then on every key creation and deletion updates its span. Nothing is read at startup, and only ranges that clients
+//! count use memory.
+//! Invariant: a count is either exact or absent. An absent count falls back to a scan.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

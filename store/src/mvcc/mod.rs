@@ -1,8 +1,7 @@
-//! Multi-version concurrency control: what a request means at a revision.
+//! Multi-version concurrency control: the semantics of a request at a revision.
 //!
-//! In come etcd's requests, checked here first; out come answers and the events of a revision.
-//! Invariant: a revision is one transaction, its events are ordered, and nothing at or after the
-//! compacted revision ever changes again.
+//! etcd's requests are validated here first, and produce responses and the events of a revision.
+//! Invariant: a revision is one transaction, its events are ordered, and history at or after the compacted revision is immutable.
 
 pub mod check;
 pub mod compare;

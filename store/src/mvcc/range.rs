@@ -1,4 +1,4 @@
-//! The keys a request speaks of: one key, an interval, or everything from a key on.
+//! The key range of a request: a single key, an interval, or all keys from a given key on.
 
 use bytes::Bytes;
 

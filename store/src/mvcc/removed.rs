@@ -1,4 +1,4 @@
-//! The keys that a transaction removes: intervals that do not touch, so that one look tells whether a key is among them.
+//! The keys that a transaction deletes, as disjoint, non-adjacent intervals, so that a membership test is a single lookup.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The part of a read that comes after the keys were found: filter, sort, cut, strip.
+//! Post-processing of a range read: filters, sorts, applies the limit and strips values.
 
 use kontiki_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kontiki_proto::etcdserverpb::{RangeRequest, RangeResponse};

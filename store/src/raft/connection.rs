@@ -1,4 +1,4 @@
-//! One member's connection to another as openraft uses it: appends, heartbeats, votes, snapshots.
+//! The connection to one peer, as openraft uses it: appends, heartbeats, votes and snapshots.
 
 use std::future::Future;
 use std::io::Error as IoError;
@@ -19,7 +19,7 @@ use pb::peer_client::PeerClient;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
-use super::framed::appends::Way;
+use super::framed::appends::AppendChannel;
 use super::framed::heartbeats::Heartbeats;
 use super::network::Network;
 use super::runtime;
@@ -28,7 +28,7 @@ use super::traffic::Line;
 use super::types::{Config, Peer, Snapshot, Vote};
 use super::wire::{self, Malformed};
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::metrics::peers::PeerCounters;
 
 /// How long a peer that could not be reached is left alone: first and at most. One that comes back is found within a second.
@@ -60,7 +60,7 @@ pub struct Connection {
     /// How often in a row no stream of appends came about.
     failures: u32,
     /// The way of entries in a stream.
-    way: Way,
+    way: AppendChannel,
     heartbeats: Heartbeats,
     /// When the last heartbeat was due.
     beat: Option<Instant>,
@@ -79,7 +79,7 @@ impl Connection {
             counters,
             pipelined,
             failures: 0,
-            way: Way::default(),
+            way: AppendChannel::default(),
             heartbeats: Heartbeats::default(),
             beat: None,
         }
@@ -89,7 +89,7 @@ impl Connection {
     fn look(&mut self) {
         if let Some(url) = self.network.url_of(self.target).filter(|url| *url != self.url) {
             self.client = self.network.client(self.target, &url);
-            self.way = Way::default();
+            self.way = AppendChannel::default();
             self.heartbeats = Heartbeats::default();
             self.url = url;
         }
@@ -152,7 +152,7 @@ fn stream_result(response: &pb::AppendResponse) -> Result<StreamAppendResult<Con
     let log_id = response.log_id.as_ref().map(wire::to_log_id);
     Ok(match response.result() {
         Success | Partial => Ok(log_id),
-        Conflict => Err(StreamAppendError::Conflict(log_id.ok_or(Malformed("conflict with nothing"))?)),
+        Conflict => Err(StreamAppendError::Conflict(log_id.ok_or(Malformed("conflict without a log ID"))?)),
         HigherVote => Err(StreamAppendError::HigherVote(wire::to_vote(response.vote.as_ref())?)),
     })
 }
@@ -299,7 +299,7 @@ fn parts(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + '
 
 impl Connection {
     async fn heartbeat(&mut self, append: &AppendEntriesRequest<Config>) -> Result<StreamAppendResult<Config>, RPCError<Config>> {
-        fail_points::pass(Moment::BeforeSave).await;
+        fail_points::pass(FailPoint::BeforeSave).await;
         let now = Instant::now();
         if is_late(self.beat.replace(now), now, self.network.interval) {
             self.network.metrics.peers.late_heartbeats.inc();

@@ -1,9 +1,9 @@
-//! Consensus as `service` drives it: what it may ask for, here and in `change`, and what it may know, in `seen`.
+//! The interface through which `service` drives consensus: commands (here and in `change`) and queries (in `status`).
 //!
-//! openraft's handle, its metrics and its errors go no further than `raft`: the compiler sees to that.
+//! openraft's handle, metrics and errors are private to `raft`, which the compiler enforces.
 
 mod change;
-mod seen;
+mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
 pub use self::change::Step;
-pub use self::seen::{Indexes, Lead, Role, Roles};
+pub use self::status::{Indexes, Lead, Role, Roles};
 use super::log::LogStore;
 use super::machine::Machine;
 use super::network::Network;
 use super::types::{Batch, LeaderId, Peer, Raft};
 use crate::error::Error;
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::{Options, StartError};
 
 /// A member's running consensus; clones share it. Once it has ended, what waits for it fails with [`Error::Stopped`].
@@ -50,7 +50,7 @@ impl Engine {
         if !self.raft.is_initialized().await.map_err(failed)?
             && let Err(error) = self.raft.initialize(members).await
         {
-            tracing::debug!(%error, "the cluster exists already");
+            tracing::debug!(%error, "the cluster is already initialized");
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         // A leader that went on in its old term would not know what it committed before, and answer
         // reads from the past; and if its disk failed, it would give indexes out a second time that
         // the others hold already.
-        enable_leader_restore: Some(fault::makes(Mistake::LeaderRestored)),
+        enable_leader_restore: Some(fault::makes(InjectedBug::LeaderRestored)),
         // A follower whose disk has lost what it acknowledged gets it again, as it would from the next leader. This one would
         // otherwise go on counting it among those that have it, and send it for ever what does not fit its log.
         allow_log_reversion: Some(true),

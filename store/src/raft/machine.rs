@@ -1,4 +1,4 @@
-//! The state machine as openraft sees it.
+//! Implements openraft's state machine interface.
 
 use std::io::Error as IoError;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::snapshot::SnapshotHandle;
 use super::types::{Config, LeaderId, LogId, Snapshot, SnapshotMeta, StoredMembership, payload_bytes};
-use crate::backup::Transcript;
-use crate::fail_points::{self, Moment};
-use crate::fault::{self, Mistake};
+use crate::backup::WalMirror;
+use crate::fail_points::{self, FailPoint};
+use crate::fault::{self, InjectedBug};
 use crate::metrics::Metrics;
-use crate::metrics::served::Counted;
+use crate::metrics::requests::Counted;
 use crate::service::waiters::Waiters;
 use crate::state::compact::Pace;
 use crate::state::store::State;
@@ -41,7 +41,7 @@ pub struct Machine {
     /// What is known to be on disk: the log may be purged up to there.
     flushed: Arc<Mutex<Option<SnapshotMeta>>>,
     pace: Pace,
-    transcript: Arc<Mutex<Option<Transcript>>>,
+    transcript: Arc<Mutex<Option<WalMirror>>>,
     /// Told when something was written there.
     written: Arc<Notify>,
     /// Held while the transcript is synced: whoever lets the log go waits for what is on its way to the disk.
@@ -58,24 +58,24 @@ impl Machine {
 
     /// Writes down what is applied, for etcd's tools.
     #[must_use]
-    pub fn writing(self, transcript: Option<Transcript>) -> Self {
+    pub fn writing(self, transcript: Option<WalMirror>) -> Self {
         *self.transcript.lock() = transcript;
         self
     }
 
     /// Where it cannot be written, it ends there, and the member goes on.
-    fn note(&self, write: impl FnOnce(&mut Transcript) -> Result<(), IoError>) {
+    fn note(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
         let mut transcript = self.transcript.lock();
         if let Some(Err(error)) = transcript.as_mut().map(write) {
-            tracing::warn!(%error, "cannot go on with the copy of the log that etcd's tools read");
-            transcript.take().into_iter().for_each(Transcript::remove);
+            tracing::warn!(%error, "cannot write the etcd-format WAL mirror");
+            transcript.take().into_iter().for_each(WalMirror::remove);
         }
     }
 
     /// Puts the copy of the log on the disk, as far as it goes. Nobody waits for it who applies. Blocks.
     fn sync_transcript(&self) {
         let _turn = self.syncing.lock();
-        let unsynced = self.transcript.lock().as_mut().map(Transcript::unsynced);
+        let unsynced = self.transcript.lock().as_mut().map(WalMirror::unsynced);
         let synced = unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
         self.note(|_| synced.unwrap_or(Ok(())));
     }
@@ -128,9 +128,9 @@ impl RaftStateMachine<Config> for Machine {
                 responders.extend(responder);
             }
             if entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_))) {
-                fail_points::pass(Moment::BeforeApplyMembership).await;
+                fail_points::pass(FailPoint::BeforeApplyMembership).await;
             }
-            fail_points::pass(Moment::BeforeApply).await;
+            fail_points::pass(FailPoint::BeforeApply).await;
             let begin = Instant::now();
             // Every write waits for it, and two changes of thread cost more than most of them: what is small is done in place, and
             // looks out for the disk itself.
@@ -181,13 +181,13 @@ impl RaftStateMachine<Config> for Machine {
                 blocking(install).await?;
             }
             SnapshotHandle::Received(folder) => {
-                fail_points::pass(Moment::BeforeApplySnapshot).await;
-                fail_points::pass(Moment::BeforeOpenSnapshot).await;
+                fail_points::pass(FailPoint::BeforeApplySnapshot).await;
+                fail_points::pass(FailPoint::BeforeOpenSnapshot).await;
                 tracing::info!(path = %folder.path().display(), "Recovering from snapshot backend");
                 blocking(move || state.install(folder.path())).await?;
-                fail_points::pass(Moment::AfterApplySnapshot).await;
+                fail_points::pass(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
-                self.note(Transcript::skip);
+                self.note(WalMirror::skip);
                 crate::blocking::here(|| self.sync_transcript());
                 // Who sent it may have been at it.
                 self.clean();
@@ -213,7 +213,7 @@ impl RaftSnapshotBuilder<Config> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot, IoError> {
         let this = self.clone();
         let flush = move || {
-            let flushed = if fault::makes(Mistake::PurgeUnflushed) { Ok(this.state.applied()) } else { this.state.flush() };
+            let flushed = if fault::makes(InjectedBug::PurgeUnflushed) { Ok(this.state.applied()) } else { this.state.flush() };
             // The log may go then.
             this.sync_transcript();
             flushed
@@ -246,7 +246,7 @@ mod tests {
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(8 << 20));
         let state = State::open(&folder.path().join("state"), identity, budget, Arc::default()).unwrap();
-        let transcript = Transcript::open(folder.path(), identity, true, 1).unwrap();
+        let transcript = WalMirror::open(folder.path(), identity, true, 1).unwrap();
         let (waiters, _queue) = Waiters::new(1);
         let machine = Machine::new(Arc::new(state), Arc::new(waiters), Arc::default(), Pace::default());
         let mut machine = machine.writing(transcript);

@@ -1,11 +1,10 @@
-//! The seam to openraft: the only place that names it.
+//! The boundary to openraft: no other module names that crate.
 //!
-//! In come batches of proposals (bytes) and peers' messages; out come committed entries, in order,
-//! to the state machine, and what this member knows of the leader. Everything that is written or
-//! sent is our own protobuf ([`wire`]), never openraft's serialisation.
-//! `service` drives it through [`engine::Engine`] alone. The plain data of [`types`] is openraft's still: `service`, `state` and
-//! `backup` look into votes, entries and memberships, and another Raft would have to give them the same shape.
-//! Invariant: the log has one strict order for votes and entries, and nothing counts before its fsync.
+//! Takes batches of proposals (bytes) and peer messages, delivers committed entries in order to the state machine, and reports
+//! this member's view of the leader. Everything stored or sent uses our own protobuf ([`wire`]), never openraft's serialization.
+//! `service` drives it only through [`engine::Engine`]. The plain data types in [`types`] are still openraft's: `service`,
+//! `state` and `backup` inspect votes, entries and memberships, so another Raft library would have to provide the same shapes.
+//! Invariant: votes and entries have one strict order in the log, and nothing takes effect before its fsync.
 
 pub mod connection;
 pub mod engine;

@@ -1,4 +1,4 @@
-//! This member's way to its peers: connections of their own, mutual TLS, heartbeats apart.
+//! The peer transport: dedicated connections with mutual TLS, and separate ones for heartbeats.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::Connection;
-use super::framed::offers::Offers;
-use super::framed::questions::{self, Answer, Idle, Question, Unanswered};
+use super::framed::reverse::Offers;
+use super::framed::unary::{self, Answer, Idle, Question, Unanswered};
 use super::traffic::Line;
 use super::types::{Config, Membership, Peer};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
@@ -128,7 +128,7 @@ impl Network {
             tracing::warn!(
                 local_member_cluster_id = local,
                 remote_peer_cluster_id = remote,
-                "request cluster ID mismatch: a member of another cluster takes this one for its own"
+                "request cluster ID mismatch: received a request from a member of another cluster"
             );
         }
         is_foreign
@@ -161,7 +161,7 @@ impl Network {
 
     /// The same on connections that this member has made alone.
     pub async fn ask_by_call(&self, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
-        questions::ask(self, &self.idle, member, url, question).await
+        unary::ask(self, &self.idle, member, url, question).await
     }
 
     /// What others offered.

@@ -1,8 +1,8 @@
-//! The runtime on which openraft runs: tokio, but that an answer may be waited for longer than openraft means to.
+//! openraft's async runtime: tokio, except that a wait for a response can outlast openraft's timeout.
 //!
-//! It gives a vote as long as the shortest time before an election. On a machine whose processors are all taken no member answers
-//! within that, and there would be no leader for minutes. An answer that comes late does no harm: openraft knows which election it
-//! belongs to. etcd's members wait for votes until the next election, too.
+//! openraft limits a vote request to the minimum election timeout. On a machine whose CPUs are saturated no member responds in
+//! that time, and the cluster would have no leader for minutes. A late response is harmless, because openraft knows which
+//! election it belongs to. etcd's members also wait for votes until the next election.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -14,6 +14,10 @@ use std::time::Duration;
 use futures::future::Either;
 use openraft::{AsyncRuntime, OptionalSend};
 use tokio::time::error::Elapsed;
+
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::ExtendableTimeout as Patient;
 
 /// openraft names it anew as a crate of its own, which it uses itself.
 #[allow(deprecated)]
@@ -30,12 +34,12 @@ pub fn wait(time: Duration) {
 }
 
 /// A future and its deadline, which it may put off.
-pub struct Patient<T> {
+pub struct ExtendableTimeout<T> {
     future: Pin<Box<T>>,
     deadline: Pin<Box<tokio::time::Timeout<Pending<Infallible>>>>,
 }
 
-impl<T: Future> Future for Patient<T> {
+impl<T: Future> Future for ExtendableTimeout<T> {
     type Output = Result<T::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -60,7 +64,7 @@ impl AsyncRuntime for Runtime {
     type Sleep = <Tokio as AsyncRuntime>::Sleep;
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = Either<tokio::time::Timeout<T>, Patient<T>>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Either<tokio::time::Timeout<T>, ExtendableTimeout<T>>;
     type ThreadLocalRng = <Tokio as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
     type Watch = <Tokio as AsyncRuntime>::Watch;
@@ -85,7 +89,7 @@ impl AsyncRuntime for Runtime {
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
         let deadline = Box::pin(tokio::time::timeout(duration, pending()));
-        Either::Right(Patient { future: Box::pin(future), deadline })
+        Either::Right(ExtendableTimeout { future: Box::pin(future), deadline })
     }
 
     /// Of what has a deadline of its own, often: it stays.

@@ -1,4 +1,4 @@
-//! What this member answers its peers over gRPC; what is said with every write goes past it: see `framed`.
+//! The gRPC service for peers. The messages that every write needs bypass it: see `framed`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,7 +113,7 @@ impl PeerApi for PeerService {
                 tracing::error!("{why}");
                 self.core.state.failed().cancel();
             }
-            tracing::warn!(?error, "a snapshot is refused");
+            tracing::warn!(?error, "rejected a snapshot");
             Status::new(if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal }, error.to_string())
         };
         let mut incoming = Incoming::new(&self.core.state, self.budget.clone(), metrics.clone()).map_err(failed)?;

@@ -1,7 +1,7 @@
-//! Snapshots: a checkpoint of the state machine's files, streamed to a follower that is far behind.
+//! Raft snapshots: a checkpoint of the state machine's files, streamed to a follower that is far behind.
 //!
-//! Only the state machine travels, never a member's log or vote. What a snapshot stands for is read
-//! from the files themselves, so that it cannot contradict them.
+//! Only the state machine is sent, never a member's log or vote. The snapshot's metadata is read from the files themselves, so it
+//! cannot contradict them.
 
 use std::io::{Error as IoError, Read, Write};
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use pb::snapshot_chunk::Part;
 
 use super::types::{SnapshotMeta, Vote};
 use super::wire;
-use crate::fail_points::{self, Moment};
-use crate::folder::Passing;
+use crate::directory::DirectoryGuard;
+use crate::fail_points::{self, FailPoint};
 use crate::limits::SNAPSHOT_PART_BYTES;
 use crate::log_version::{LogVersion, Versions};
 use crate::metrics::snapshots::Snapshots;
@@ -26,14 +26,14 @@ pub enum SnapshotHandle {
     /// In a state that is open here and at least that new.
     Local(Arc<State>),
     /// In a directory, complete and synced. It goes where consensus does not install it.
-    Received(Passing),
+    Received(DirectoryGuard),
 }
 
 /// Why a snapshot could not be received.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// The sender speaks nonsense.
-    #[error("the snapshot's stream is malformed: {0}")]
+    #[error("the snapshot stream is malformed: {0}")]
     Malformed(&'static str),
     /// A part arrived damaged.
     #[error("a part of {0} arrived damaged")]
@@ -56,7 +56,7 @@ impl ReceiveError {
 
 /// A checkpoint that is being sent: part by part, as fast as they are asked for.
 pub struct Outgoing {
-    folder: Passing,
+    folder: DirectoryGuard,
     header: Option<pb::SnapshotHeader>,
     /// Names of the files that are not sent yet.
     files: Vec<String>,
@@ -117,7 +117,7 @@ impl Outgoing {
 
 /// Files that are being received.
 pub struct Incoming {
-    folder: Passing,
+    folder: DirectoryGuard,
     budget: Arc<Budget>,
     /// The newest version of the log that this member knows.
     own: LogVersion,
@@ -149,10 +149,10 @@ impl Incoming {
             }
             Part::File(part) => self.file(part),
             Part::End(_) => {
-                fail_points::reach(Moment::BeforeSaveSnapshot);
+                fail_points::reach(FailPoint::BeforeSaveSnapshot);
                 self.close()?;
                 self.sync(&std::fs::File::open(self.folder.path())?)?;
-                fail_points::reach(Moment::AfterSaveSnapshot);
+                fail_points::reach(FailPoint::AfterSaveSnapshot);
                 self.metrics.saved(self.begin.elapsed(), self.syncing);
                 self.complete = true;
                 Ok(())
@@ -196,7 +196,7 @@ impl Incoming {
     pub fn finish(self) -> Result<(Vote, SnapshotMeta, SnapshotHandle), ReceiveError> {
         let vote = self.vote.ok_or(ReceiveError::Malformed("no header"))?;
         if !self.complete {
-            return Err(ReceiveError::Malformed("it ends too early"));
+            return Err(ReceiveError::Malformed("it is truncated"));
         }
         let database = Database::open(self.folder.path(), &self.budget)?;
         // Checksums of parts tell of the way alone. What has rotted on the sender's disk would be on two, and end a quorum at once.

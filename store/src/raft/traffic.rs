@@ -1,6 +1,6 @@
-//! Both ends of a connection between members, where bytes are counted for the member at the other end.
+//! Middleware for both ends of a peer connection that counts bytes per remote member.
 //!
-//! Who asks says which member it is and of which cluster, in headers that HTTP/2 sends as one byte each from the second time on.
+//! The client sends its member ID and cluster ID in headers, which HTTP/2 compresses to one byte each after the first request.
 
 use std::convert::Infallible;
 use std::future::Future;

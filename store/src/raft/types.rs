@@ -1,4 +1,4 @@
-//! openraft's type parameters, filled with ours.
+//! This store's type configuration for openraft.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! How members of a cluster that begins find each other: each writes its URLs into another cluster, under a token.
+//! Bootstrap discovery: each member of a new cluster registers its URLs in another cluster, under a token.
 //!
-//! In come the keys of etcd's discovery protocol, version 3; out comes what `--initial-cluster` would say, the same on every
-//! member: those that came first, as many as the size that somebody has written there.
+//! Implements etcd's v3 discovery protocol. The result is the equivalent of `--initial-cluster` and is the same on every member:
+//! the first members to register, up to the cluster size configured under the token.
 
 use std::time::Duration;
 

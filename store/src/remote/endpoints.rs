@@ -1,6 +1,6 @@
-//! Whose turn it is: one member of the cluster is asked at a time, until it fails.
+//! Endpoint failover: requests go to one member of the cluster at a time, until it fails.
 //!
-//! A turn has connections of its own, which end with it: what has broken without a word is never used again.
+//! Each selection of a member has its own connections, which close with it, so a silently broken connection is never reused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 
 /// One member's turn.
 #[derive(Clone)]
-pub(super) struct Turn {
+pub(super) struct ActiveMember {
     number: u64,
     /// For questions that have one answer.
     pub(super) calls: Channel,
@@ -30,7 +30,7 @@ pub(super) type Members = Vec<(String, Connector)>;
 /// The members, and whose turn it is.
 pub(super) struct Endpoints {
     members: RwLock<Members>,
-    turn: watch::Sender<Turn>,
+    turn: watch::Sender<ActiveMember>,
 }
 
 impl Endpoints {
@@ -52,12 +52,12 @@ impl Endpoints {
     }
 
     /// Who is asked now.
-    pub(super) fn turn(&self) -> Turn {
+    pub(super) fn turn(&self) -> ActiveMember {
         self.turn.borrow().clone()
     }
 
     /// Ends a turn, if nobody has done so yet.
-    pub(super) fn give_up(&self, failed: &Turn) {
+    pub(super) fn give_up(&self, failed: &ActiveMember) {
         self.turn.send_if_modified(|now| {
             let is_its_turn = now.number == failed.number;
             if is_its_turn {
@@ -68,7 +68,7 @@ impl Endpoints {
     }
 
     /// Waits until a turn is over.
-    pub(super) fn over(&self, begun: &Turn) -> impl Future<Output = ()> + Send + 'static + use<> {
+    pub(super) fn over(&self, begun: &ActiveMember) -> impl Future<Output = ()> + Send + 'static + use<> {
         let (number, mut turns) = (begun.number, self.turn.subscribe());
         async move {
             // Once nobody is left to ask, the turn is over too.
@@ -87,9 +87,9 @@ impl Endpoints {
     }
 }
 
-fn turn(members: &[(String, Connector)], number: u64) -> Turn {
+fn turn(members: &[(String, Connector)], number: u64) -> ActiveMember {
     let (url, connector) = &members[(number % members.len() as u64) as usize];
-    Turn { number, calls: connector.client_channel(url), watches: connector.client_channel(url) }
+    ActiveMember { number, calls: connector.client_channel(url), watches: connector.client_channel(url) }
 }
 
 fn pause(failures: u32, members: usize) -> Duration {

@@ -1,4 +1,4 @@
-//! Whether the member whose turn it is answers and knows a leader; if not, its turn is over.
+//! Checks that the active member responds and has a leader, and fails over if it does not.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use kontiki_proto::etcdserverpb as pb;
 use pb::maintenance_client::MaintenanceClient;
 use tokio::sync::watch;
 
-use super::endpoints::{Endpoints, Turn};
+use super::endpoints::{ActiveMember, Endpoints};
 use crate::kv::Leadership;
 
 /// Time between two questions.
@@ -45,7 +45,7 @@ pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leade
 }
 
 /// What a member knows of the leader, if it knows one.
-async fn leadership(turn: &Turn) -> Option<Leadership> {
+async fn leadership(turn: &ActiveMember) -> Option<Leadership> {
     let status = MaintenanceClient::new(turn.calls.clone()).status(pb::StatusRequest {}).await.ok()?.into_inner();
     // Whoever is beside no member is beside the leader as much as anybody.
     (status.leader != 0).then_some(Leadership {

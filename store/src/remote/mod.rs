@@ -1,16 +1,16 @@
-//! A store on other machines: [`Kv`] over the network, on any cluster that speaks etcd's v3 API.
+//! A client for a remote store: [`Kv`] over the network, for any cluster that serves etcd's v3 API.
 //!
-//! In come the members' URLs and a client's certificate; out comes a [`Remote`], for whoever uses a store of its own
-//! process too. Start reading at `ask`. One member is asked at a time (`endpoints`); one that does not answer, or has no
-//! leader (`health`), loses its turn, and with it all watches that it fed: whoever watches begins again where it was.
-//! Invariant: a change whose result is unknown is told as etcd's timeout and never sent again.
+//! A [`Remote`] is built from the members' URLs and a client certificate, and can replace an in-process store. Start reading at
+//! `request`. One member is active at a time (`endpoints`). If it does not respond or has no leader (`health`), the client fails
+//! over and all watches served by that member end; each watcher resumes from its last revision.
+//! Invariant: a write with an unknown outcome is reported as etcd's timeout error and is never retried.
 
-mod ask;
 mod discovery;
 mod endpoints;
 mod health;
 mod read_index;
 mod relay;
+mod request;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -24,15 +24,15 @@ use tonic::{Request, Response, Status};
 pub use self::discovery::DiscoveryError;
 pub use self::relay::Relay;
 use self::{
-    ask::{READ, WRITE},
-    endpoints::{Endpoints, Members, Turn},
+    endpoints::{ActiveMember, Endpoints, Members},
     read_index::ReadIndex,
+    request::{READ, WRITE},
 };
 use crate::{
+    address::{EndpointUrl, UrlError},
     error::Error,
     kv::{Kv, Leadership},
     limits::CLIENT_ANSWER_BYTES_MAX,
-    place::{Place, UrlError},
     socket::BindError,
     tls::{ClientFiles, Connector, TlsError},
 };
@@ -41,13 +41,13 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteError {
     /// No member is named.
-    #[error("no member of the store is named")]
+    #[error("no store endpoints were given")]
     Nobody,
     /// A URL names no place.
     #[error("{0:?}")]
     Url(String, #[source] UrlError),
     /// A certificate or authorities cannot be used.
-    #[error("TLS towards the store or its clients")]
+    #[error("cannot set up TLS for the store or its clients")]
     Tls(#[from] TlsError),
     /// An address cannot be listened on.
     #[error("cannot listen for clients")]
@@ -84,9 +84,9 @@ impl Remote {
             let urls: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             let changed = members(&urls, files).map(|members| self.endpoints.replace(members));
             match changed {
-                Ok(true) => tracing::info!(endpoints = urls.join(","), "the cluster has other members"),
+                Ok(true) => tracing::info!(endpoints = urls.join(","), "the cluster's endpoints changed"),
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "the members tell of URLs that cannot be used"),
+                Err(error) => tracing::warn!(%error, "the members advertise unusable URLs"),
             }
         }
     }
@@ -97,7 +97,7 @@ fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError>
     let (clear, mut secure) = (Connector::new(None)?, None);
     let mut members = Vec::with_capacity(urls.len());
     for url in urls {
-        let place: Place = url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;
+        let place: EndpointUrl = url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;
         if place.tls && secure.is_none() {
             secure = Some(Connector::client(files)?);
         }
@@ -107,11 +107,11 @@ fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError>
     Ok(members)
 }
 
-fn kv(turn: Turn) -> KvClient<tonic::transport::Channel> {
+fn kv(turn: ActiveMember) -> KvClient<tonic::transport::Channel> {
     KvClient::new(turn.calls).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX)
 }
 
-fn lease(turn: Turn) -> LeaseClient<tonic::transport::Channel> {
+fn lease(turn: ActiveMember) -> LeaseClient<tonic::transport::Channel> {
     LeaseClient::new(turn.calls).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX)
 }
 
@@ -165,12 +165,12 @@ impl Kv for Remote {
 
     async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
         let request = pb::MemberListRequest { linearizable: true };
-        let send = async |turn: Turn, request| ClusterClient::new(turn.calls).member_list(request).await;
+        let send = async |turn: ActiveMember, request| ClusterClient::new(turn.calls).member_list(request).await;
         self.endpoints.ask(READ, request, send).await
     }
 
     async fn status(&self) -> Result<pb::StatusResponse, Error> {
-        let send = async |turn: Turn, request| MaintenanceClient::new(turn.calls).status(request).await;
+        let send = async |turn: ActiveMember, request| MaintenanceClient::new(turn.calls).status(request).await;
         self.endpoints.ask(READ, pb::StatusRequest {}, send).await
     }
 
@@ -193,7 +193,10 @@ impl Kv for Remote {
 }
 
 /// One renewal on a stream of its own.
-async fn renew(turn: Turn, request: Request<pb::LeaseKeepAliveRequest>) -> Result<Response<pb::LeaseKeepAliveResponse>, Status> {
+async fn renew(
+    turn: ActiveMember,
+    request: Request<pb::LeaseKeepAliveRequest>,
+) -> Result<Response<pb::LeaseKeepAliveResponse>, Status> {
     let request = request.map(|once| futures::stream::once(std::future::ready(once)));
     let mut answers = lease(turn).lease_keep_alive(request).await?.into_inner();
     answers.message().await?.map(Response::new).ok_or_else(|| Error::Stopped.into())

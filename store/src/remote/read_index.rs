@@ -1,4 +1,4 @@
-//! The newest revision: one question serves all who wait for it.
+//! Fetches the latest revision, with one request shared by all waiting callers.
 
 use std::sync::Arc;
 

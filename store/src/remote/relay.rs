@@ -1,7 +1,7 @@
-//! One address for clients of a cluster on other machines: each gRPC call goes on to the member whose turn it is.
+//! A gRPC proxy that gives the clients of a remote cluster a single address. Each call is forwarded to the active member.
 //!
-//! In come connections; out go the same calls, message by message as they are. Invariant: only a call of which nothing
-//! was sent is led to a second member.
+//! Calls are forwarded unchanged, message by message.
+//! Invariant: a call is retried on a second member only if none of it was sent.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -22,17 +22,17 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::endpoints::Turn;
+use super::endpoints::ActiveMember;
 use super::{Remote, RemoteError};
+use crate::address::Address;
 use crate::kv::Kv;
-use crate::place::Address;
 use crate::socket::{Bound, Listener};
 use crate::tls::{self, Callers, Connection, TlsFiles};
 
 /// How long a member that was given up may still take to answer.
 const LAST_WORD: Duration = Duration::from_secs(1);
 /// What clients hear when a member is gone; they ask again, as when they had asked it themselves.
-const GONE: &str = "the member that was asked is gone";
+const GONE: &str = "the member serving this call is unavailable";
 /// Paths that tell whether a member answers.
 const HEALTH: [&str; 2] = ["/health", "/proxy/health"];
 
@@ -123,7 +123,7 @@ impl Remote {
                     self.endpoints.give_up(&turn);
                     failures += 1;
                     if self.endpoints.all_failed(failures) {
-                        return Status::unavailable(format!("no member answers: {error}")).into_http();
+                        return Status::unavailable(format!("no member is reachable: {error}")).into_http();
                     }
                 }
             }
@@ -131,7 +131,7 @@ impl Remote {
     }
 
     /// What a call comes to, unless its member is given up before.
-    async fn in_time<T>(&self, turn: &Turn, calling: impl Future<Output = T>) -> Option<T> {
+    async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
         let mut calling = std::pin::pin!(calling);
         tokio::select! {
             biased;

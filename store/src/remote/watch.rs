@@ -1,4 +1,4 @@
-//! A watch over the network: a stream of its own each, which ends when its member does.
+//! Remote watches. Each has its own stream, which ends when its member fails.
 
 use kontiki_proto::etcdserverpb as pb;
 use pb::{watch_client::WatchClient, watch_request::RequestUnion};
@@ -7,8 +7,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    ask::READ,
-    endpoints::{Endpoints, Turn},
+    endpoints::{ActiveMember, Endpoints},
+    request::READ,
 };
 use crate::{
     error::Error,
@@ -17,7 +17,7 @@ use crate::{
 
 /// A stream on which a watch has begun.
 struct Begun {
-    turn: Turn,
+    turn: ActiveMember,
     /// The watch lives as long as there may be more requests.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
@@ -45,7 +45,7 @@ pub(super) async fn start(
     Ok(receiver)
 }
 
-async fn begin(turn: Turn, request: Request<pb::WatchCreateRequest>) -> Result<Response<Begun>, Status> {
+async fn begin(turn: ActiveMember, request: Request<pb::WatchCreateRequest>) -> Result<Response<Begun>, Status> {
     let (metadata, extensions, create) = request.into_parts();
     let (requests, receiver) = mpsc::channel(1);
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };

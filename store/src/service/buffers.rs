@@ -1,5 +1,5 @@
-//! Memory for writes that are not in the database's files yet: much under load, for what is merged less often costs less; little
-//! once the load is over.
+//! Manages the memory for writes that are not yet flushed to the database's files: large under load, because less frequent
+//! merging is cheaper, and small once the load ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub async fn run(core: Arc<Core>) {
         if is_load_over(before, now) {
             let database = core.state.database();
             match crate::blocking::run(move || database.flush()).await {
-                Ok(Err(error)) => tracing::warn!(%error, "cannot write the buffers of the database"),
+                Ok(Err(error)) => tracing::warn!(%error, "cannot flush the database's write buffers"),
                 flushed => drop(flushed),
             }
         }

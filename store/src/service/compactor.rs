@@ -1,4 +1,4 @@
-//! History that goes by itself: etcd's automatic compaction, on the leader.
+//! etcd's automatic compaction, which runs on the leader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The runtime that consensus has to itself, so that nothing else delays a heartbeat.
+//! A dedicated runtime for consensus, so that other work cannot delay a heartbeat.
 
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};

@@ -1,4 +1,4 @@
-//! What all parts of a running member share.
+//! The state that all parts of a running member share.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,19 +10,19 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wire_pb::peer_client::PeerClient;
 
-use super::callers::Callers;
-use super::heard::Heard;
+use super::leader_contact::LeaderContact;
 use super::lessor::Lessor;
 use super::membership::Reachable;
 use super::options::Options;
+use super::reachability::Callers;
 use super::waiters::Waiters;
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::kv::Leadership;
 use crate::metrics::Metrics;
 use crate::raft::engine::Engine;
-use crate::raft::framed::questions::{Answer, Question, Unanswered};
+use crate::raft::framed::unary::{Answer, Question, Unanswered};
 use crate::raft::log::LogStore;
 use crate::raft::network::Network;
 use crate::raft::traffic::Line;
@@ -38,7 +38,7 @@ pub struct Core {
     /// What it was started with.
     pub options: Options,
     /// The address on which clients are really served.
-    pub client_address: crate::place::Address,
+    pub client_address: crate::address::Address,
     /// The cluster.
     pub cluster_id: u64,
     /// This member.
@@ -62,7 +62,7 @@ pub struct Core {
     /// Who has called it since it leads.
     pub callers: Callers,
     /// When it heard of its leader last.
-    pub heard: Heard,
+    pub heard: LeaderContact,
     /// The leader this member follows, and its term: whom it asks.
     pub leader: watch::Sender<Option<LeaderId>>,
     /// What users are told: the same, unless the leader has been silent for too long.
@@ -170,7 +170,7 @@ impl Core {
     /// Proposes a batch to this member as exactly that leader. False: certainly not in the log.
     /// An error: unknown.
     pub async fn propose_here(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
-        fail_points::pass(Moment::BeforeLeaderSend).await;
+        fail_points::pass(FailPoint::BeforeLeaderSend).await;
         self.raft()?.propose(leader, batch).await
     }
 
@@ -192,7 +192,7 @@ impl Core {
             let index = self.confirm_as_leader().await?;
             self.wait_applied(index).await?;
         }
-        fail_points::pass(Moment::BeforeLeaseRenewed).await;
+        fail_points::pass(FailPoint::BeforeLeaseRenewed).await;
         let Some(lease) = self.state.lease_terms(request.id) else {
             return Ok(Default::default());
         };

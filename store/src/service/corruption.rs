@@ -1,5 +1,5 @@
-//! Compares what the members hold: the same revision must have the same hash everywhere, and who has applied all that is committed
-//! must have the last revision that any other has.
+//! Corruption checks: all members must have the same hash at the same revision, and a member that has applied every committed
+//! entry must have the highest revision that any other member has.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -93,7 +93,11 @@ async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     for (id, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
         match hash_of(core.peer_at(*id, peer.url()), own.revision, took).await {
             Ok(answer) => answers.push((*id, answer)),
-            Err(error) => tracing::warn!(member_id = format!("{id:x}"), error = error.message(), "a member is not compared"),
+            Err(error) => tracing::warn!(
+                member_id = format!("{id:x}"),
+                error = error.message(),
+                "skipping a member in the corruption check"
+            ),
         }
     }
     let furthest = answers.iter().map(|(_, answer)| answer.last_revision).max().unwrap_or_default();
@@ -107,7 +111,7 @@ async fn check(core: &Core) -> Result<bool, Error> {
     let compared = ask(core).await?;
     let odd = different(&compared);
     for &member_id in &odd {
-        tracing::error!(member_id = format!("{member_id:x}"), "found hash mismatch; the alarm CORRUPT is raised");
+        tracing::error!(member_id = format!("{member_id:x}"), "found hash mismatch; raising the CORRUPT alarm");
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Corrupt as i32 };
         propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await?;
@@ -129,7 +133,7 @@ pub async fn run(core: Arc<Core>) {
         if core.leads()
             && let Err(error) = check(&core).await
         {
-            tracing::debug!(%error, "the members are not compared");
+            tracing::debug!(%error, "cannot run the corruption check");
         }
     }
 }
@@ -155,7 +159,7 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
                 }
                 tracing::info!(compact_revision = compacted, all_agree, "finished compaction hash check");
             }
-            Err(error) => tracing::debug!(%error, "the members are not compared"),
+            Err(error) => tracing::debug!(%error, "cannot run the corruption check"),
         }
     }
 }
@@ -163,7 +167,7 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
 /// Whether this member holds something else than most others, before it serves anybody. It needs no leader: members of a new
 /// cluster may come one after the other.
 pub async fn is_odd(core: &Core) -> bool {
-    let members = ask(core).await.inspect_err(|error| tracing::warn!(%error, "the members are not compared"));
+    let members = ask(core).await.inspect_err(|error| tracing::warn!(%error, "cannot run the corruption check"));
     members.is_ok_and(|members| different(&members).contains(&core.member_id))
 }
 

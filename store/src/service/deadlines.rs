@@ -1,6 +1,6 @@
-//! When leases end, as their leader counts. Pure: in come the leases there are, renewals and the time; out comes which leases are
-//! over, and what the next leader should know. [`super::lessor`] has the clock and the log.
-//! Invariant: no lease is over before its holder was told it would be, and under one leader what is over stays so.
+//! Lease expiry as the leader tracks it, without I/O. Takes the existing leases, renewals and the time; returns the expired
+//! leases and the checkpoints for the next leader. [`super::lessor`] supplies the clock and the log.
+//! Invariant: no lease expires before the time promised to its holder, and under one leader an expired lease stays expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use kontiki_proto::kontiki::store::v1::LeaseCheckpoint;
 use kontiki_proto::kontiki::store::v1::lease_checkpoint::Remaining;
 use tokio::time::Instant;
 
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::limits::LEASE_TTL_SECONDS_MIN;
 use crate::raft::types::LeaderId;
 
@@ -66,7 +66,7 @@ impl Deadlines {
         let known: BTreeSet<Grant> = leases.iter().map(|(lease, ..)| *lease).collect();
         self.ends.retain(|lease, _| known.contains(lease));
         for (lease, _, left) in leases {
-            let left = if fault::makes(Mistake::EarlyExpiry) { left / 2 } else { *left };
+            let left = if fault::makes(InjectedBug::EarlyExpiry) { left / 2 } else { *left };
             self.ends.entry(*lease).or_insert_with(|| now + seconds(left));
         }
         self.ends.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()

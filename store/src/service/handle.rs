@@ -1,4 +1,4 @@
-//! A running member, as its users see it.
+//! The public handle to a running member.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use super::core::Core;
 use super::{members, membership, propose, quota};
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::limits::PROPOSAL_TIMEOUT;
 use crate::log_version::LogVersion;
-use crate::metrics::served::Counted;
+use crate::metrics::requests::Counted;
 use crate::raft::types::Peer;
 use crate::state::apply::{Decided, Outcome};
 use crate::state::compact::Pace;
@@ -98,20 +98,20 @@ impl Handle {
             // Consensus ends on its own runtime.
             let ended = runtime.spawn(async move { raft.shutdown().await });
             if let Ok(Err(error)) = ended.await {
-                tracing::warn!(%error, "consensus did not end cleanly");
+                tracing::warn!(%error, "consensus did not shut down cleanly");
             }
         }
         let closing = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(ENDING_TIMEOUT));
         drop(closing.await);
         self.core.listeners.close();
         if tokio::time::timeout(ENDING_TIMEOUT, self.core.listeners.wait()).await.is_err() {
-            tracing::warn!("the clients' ports are not closed yet");
+            tracing::warn!("the client listeners have not closed yet");
         }
     }
 
     /// The address on which clients are served.
     #[must_use]
-    pub fn client_address(&self) -> &crate::place::Address {
+    pub fn client_address(&self) -> &crate::address::Address {
         &self.core.client_address
     }
 
@@ -176,12 +176,12 @@ impl Handle {
         let cleaned = crate::blocking::run(move || {
             let begin = Instant::now();
             metrics.defragmenting.set(1);
-            fail_points::reach_locked(Moment::BeforeDefragment);
+            fail_points::reach_locked(FailPoint::BeforeDefragment);
             state.clean(&Pace::default());
             let flushed = state.flush().map(drop).map_err(|error| error.to_string());
             metrics.defragmenting.set(0);
             metrics.defragment.observe(begin.elapsed().as_secs_f64());
-            let failure = [Moment::OpenDefragmented, Moment::Defragment].into_iter().find_map(fail_points::failure);
+            let failure = [FailPoint::OpenDefragmented, FailPoint::Defragment].into_iter().find_map(fail_points::failure);
             failure.map_or(flushed, Err)
         });
         cleaned.await.map_err(|_| Error::Stopped)?.map_err(Error::Internal)

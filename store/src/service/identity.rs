@@ -1,9 +1,9 @@
-//! Who a member is: written once when its data begins, read ever after.
+//! A member's identity, written once when its data directory is initialized and only read afterwards.
 //!
-//! In come the options and, for a member that joins, what the running members say; out come the
-//! identity and, for a cluster that begins, its members. Invariant: a member never changes its
-//! identity, whatever the options of a later start say. Identifiers are computed as etcd does, so that
-//! notes, alerts and restored snapshots that name a member or cluster stay true.
+//! The identity, and the initial members of a new cluster, are derived from the options and, for a joining member, from what the
+//! running members report. IDs are computed as in etcd, so that notes, alerts and restored snapshots that name a member or a
+//! cluster stay valid.
+//! Invariant: a member never changes its identity, whatever options it is restarted with.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -65,7 +65,7 @@ fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
 pub fn begin(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
     // On the disk before the identity is: with that alone it would wait for a cluster that nobody begins.
     let noted = note(data_dir, BEGINNING);
-    noted.map_err(|source| StartError::Io { what: "cannot write that this member begins".to_owned(), source })?;
+    noted.map_err(|source| StartError::Io { what: "cannot record that this member is bootstrapping".to_owned(), source })?;
     write(data_dir, begin)
 }
 
@@ -78,7 +78,7 @@ pub fn begun(data_dir: &Path) {
 /// Notes that the member has a log.
 pub fn note_log(data_dir: &Path) -> Result<(), StartError> {
     let noted = note(data_dir, LOGGING);
-    noted.map_err(|source| StartError::Io { what: "cannot write that this member has a log".to_owned(), source })
+    noted.map_err(|source| StartError::Io { what: "cannot record that this member has a log".to_owned(), source })
 }
 
 /// Makes a file that says something by being there, also after a power cut.
@@ -176,13 +176,13 @@ pub fn of_joining(options: &Options, running: &wire_pb::MembersResponse) -> Resu
     let listed = first_members(&options.initial_cluster, &options.initial_cluster_token).len();
     if listed != running.members.len() {
         return Err(StartError::Options(
-            "error validating peerURLs: member count is unequal: --initial-cluster must list the members that there are".into(),
+            "error validating peerURLs: member count is unequal: --initial-cluster must list all current members".into(),
         ));
     }
     match running.members.iter().find(|member| sorted(member) == own) {
         Some(member) => Ok(Begin { cluster_id: running.cluster_id, member_id: member.id, members: BTreeMap::new() }),
         None => Err(StartError::Options(format!(
-            "error validating peerURLs: the running members were not told of one at {}: add it first",
+            "error validating peerURLs: the cluster has no member at {}: add it first",
             own.join(",")
         ))),
     }

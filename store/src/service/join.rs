@@ -1,4 +1,4 @@
-//! What a member that begins without data learns from the others: who it is, or that it has been there before.
+//! A member that starts without data queries the others, to get its identity or to detect that it was already bootstrapped.
 
 use std::future::ready;
 use std::pin::pin;
@@ -56,7 +56,7 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
     let deadline = Instant::now() + FOUND_WITHIN;
     let others: Vec<&String> =
         options.initial_cluster.iter().filter(|(name, _)| *name != options.name).map(|(_, url)| url).collect();
-    let mut last = "there is nobody else in --initial-cluster".to_owned();
+    let mut last = "--initial-cluster lists no other member".to_owned();
     let request = wire_pb::MembersRequest { log_version: options.log_version.number() };
     while !others.is_empty() && Instant::now() < deadline {
         for url in &others {
@@ -65,7 +65,7 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
                 Ok(Ok(members)) => return identity::of_joining(options, &members.into_inner()),
                 Ok(Err(status)) if status.code() == TOO_OLD => return Err(StartError::Refused(status.message().to_owned())),
                 Ok(Err(status)) => last = format!("{url}: {}", status.message()),
-                Err(_) => last = format!("{url}: no answer"),
+                Err(_) => last = format!("{url}: no response"),
             }
         }
         tokio::time::sleep(PAUSE).await;

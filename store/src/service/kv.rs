@@ -1,4 +1,4 @@
-//! The store's operations on a running member, for whoever calls: checked, permitted, carried out.
+//! The store's operations on a running member: validates, authorizes and executes each request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::read_index;
 use crate::auth::Auth;
 use crate::error::Error;
 use crate::kv::{Kv, Leadership};
-use crate::metrics::served::Served;
+use crate::metrics::requests::Served;
 use crate::mvcc::check;
 use crate::raft::engine::Indexes;
 use crate::state::apply::Outcome;
@@ -28,7 +28,7 @@ fn alarm_text(alarm: &pb::AlarmMember) -> String {
 }
 
 fn mismatch() -> Error {
-    Error::Internal("the result does not fit the request".to_owned())
+    Error::Internal("the result does not match the request".to_owned())
 }
 
 /// Reads what is permitted, before and after: rights that were taken meanwhile show nothing that was written since.

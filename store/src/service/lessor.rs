@@ -1,7 +1,6 @@
-//! Deadlines of leases. The leader alone keeps them, in memory; a new leader begins them anew, so
-//! that no lease ends early because a leader did. That a lease ended goes through the log, and is
-//! worth nothing under another leader: its holder may have renewed it there.
-//! The rules are in [`super::deadlines`]; here are the clock and the log.
+//! Expires leases. Only the leader tracks deadlines, in memory; a new leader restarts them, so that no lease expires early
+//! because of a leader change. An expiry goes through the log and is void under another leader, where the holder may have
+//! renewed the lease. The rules are in [`super::deadlines`]; this module supplies the clock and the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +74,7 @@ pub async fn run(core: Arc<Core>) {
                 let operation = Operation::LeaseRevoke(LeaseRevoke { id, granted });
                 match super::propose::submit_under(&core, leader, operation).await {
                     Ok(_) => drop(core.metrics.served.leases_expired.inc()),
-                    Err(error) => tracing::debug!(%error, id, "a lease is over but could not be ended yet"),
+                    Err(error) => tracing::debug!(%error, id, "cannot revoke an expired lease yet"),
                 }
             });
         }
@@ -96,7 +95,7 @@ async fn note(core: &Core, leader: LeaderId) {
     let failed = futures::future::join_all(submitted).await.into_iter().find_map(Result::err);
     core.lessor.noting.send_replace(false);
     if let Some(error) = failed {
-        tracing::debug!(%error, "what leases have left is not noted yet");
+        tracing::debug!(%error, "cannot checkpoint the remaining lease TTLs yet");
     }
 }
 

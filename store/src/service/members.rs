@@ -1,13 +1,13 @@
-//! The rules by which a cluster's membership may change: etcd's, as pure functions.
+//! etcd's rules for membership changes, as pure functions.
 //!
-//! In comes what the leader knows of each member; out comes a yes or etcd's error. What counts is
-//! that the next configuration has a quorum of members that are started and reachable.
+//! They take the leader's view of each member and return success or etcd's error. The main condition is that the next
+//! configuration has a quorum of started, reachable members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::address::EndpointUrl;
 use crate::error::Error;
-use crate::place::Place;
 
 /// A member counts as reachable once it was so for this long. etcd's 5 s begin when members connect;
 /// here they begin with the first answer to a leader, which is an election later.
@@ -120,7 +120,7 @@ fn distinct(known: &[Known], urls: &[String], except: Option<u64>) -> Result<(),
 pub fn check_urls(urls: &[String]) -> Result<(), Error> {
     let sound = |url: &String| {
         // Peers have to be told where: a port of no host says nothing to them.
-        url.parse::<Place>().is_ok_and(|place| !place.host().is_empty())
+        url.parse::<EndpointUrl>().is_ok_and(|place| !place.host().is_empty())
     };
     if !urls.is_empty() && urls.iter().all(sound) { Ok(()) } else { Err(Error::MemberBadUrls) }
 }

@@ -1,7 +1,7 @@
-//! Changes of membership: asked for on any member, made by the leader, under the rules of `members`.
+//! Membership changes: any member accepts the request, and the leader executes it under the rules in `members`.
 //!
-//! A voter is added as a learner and becomes a voter by itself once it has caught up, so that adding
-//! one never costs the quorum. Invariant: one change at a time, and each is committed before the next.
+//! A voter is added as a learner and promoted automatically once it has caught up, so adding one never costs the quorum.
+//! Invariant: one change runs at a time, and each is committed before the next starts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -235,7 +235,7 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     // Nobody writes to it any more. If this is lost it finds out by asking, as long as the others are there.
     let farewell = gone.removed(wire_pb::RemovedRequest { member: id });
     if !matches!(tokio::time::timeout(FAREWELL_MAX, farewell).await, Ok(Ok(_))) {
-        tracing::debug!(id = format!("{id:x}"), "a member may not know yet that it was removed");
+        tracing::debug!(id = format!("{id:x}"), "a member may not have been notified of its removal");
     }
     Ok(index)
 }
@@ -292,7 +292,7 @@ pub async fn run(core: Arc<Core>) {
         if due(&core).is_some()
             && let Err(error) = make_due(&core).await
         {
-            tracing::debug!(%error, "the voters are not changed yet");
+            tracing::debug!(%error, "cannot change the voters yet");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What a member is started with, and the identities that follow from it.
+//! A member's startup options, and the identities derived from them.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::address::EndpointUrl;
 use crate::limits;
 use crate::log_version::LogVersion;
-use crate::place::Place;
 use crate::tls::TlsFiles;
 
 /// What a new member's cluster is like.
@@ -41,11 +41,11 @@ pub struct Options {
     /// zero is as many as it takes.
     pub transcript: Option<u64>,
     /// Where clients are served.
-    pub listen_client: Vec<Place>,
+    pub listen_client: Vec<EndpointUrl>,
     /// Where clients are served HTTP alone; if anywhere, the others serve gRPC alone.
-    pub listen_client_http: Vec<Place>,
+    pub listen_client_http: Vec<EndpointUrl>,
     /// Where metrics and health are served, beside the client ports.
-    pub listen_metrics: Vec<Place>,
+    pub listen_metrics: Vec<EndpointUrl>,
     /// Whether the metrics say how long each call took.
     pub extensive_metrics: bool,
     /// Requests that take longer are told to the log; zero is none.
@@ -53,7 +53,7 @@ pub struct Options {
     /// What clients are told.
     pub advertise_client_urls: Vec<String>,
     /// Where peers are served.
-    pub listen_peer: Vec<Place>,
+    pub listen_peer: Vec<EndpointUrl>,
     /// What peers are told; empty means the URLs in `initial_cluster`.
     pub advertise_peer_urls: Vec<String>,
     /// All members: name and peer URL; a name may come more than once. The same list on every member.
@@ -132,7 +132,12 @@ pub struct Options {
 impl Options {
     /// With defaults for everything but the identity and the addresses.
     #[must_use]
-    pub fn new(name: &str, data_dir: PathBuf, listen_client: impl Into<Place>, listen_peer: impl Into<Place>) -> Self {
+    pub fn new(
+        name: &str,
+        data_dir: PathBuf,
+        listen_client: impl Into<EndpointUrl>,
+        listen_peer: impl Into<EndpointUrl>,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             data_dir,

@@ -1,4 +1,4 @@
-//! Sends what waits to the leader: many proposals in one batch, a few batches under way at once.
+//! Sends queued proposals to the leader: many proposals per batch, and a few batches in flight at once.
 //!
 //! A batch that is small compared with those in flight waits for more proposals: each batch costs every member a round trip
 //! and a disk write, whatever its size.
@@ -15,9 +15,9 @@ use super::core::Core;
 use super::waiters::Answer;
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX, PROPOSAL_TIMEOUT};
-use crate::raft::framed::questions::{self, Question, Unanswered};
+use crate::raft::framed::unary::{self, Question, Unanswered};
 use crate::raft::types::LeaderId;
 
 /// Batches under way: enough that the next one is written while the last is on its way to the followers.
@@ -87,7 +87,7 @@ fn size(operation: &Operation) -> usize {
 
 /// The pause after a refusal. The mistake of believing late ones shows only where there are some.
 fn refused_pause() -> Duration {
-    if fault::makes(Mistake::LateRefusal) { REFUSED_PAUSE * 50 } else { REFUSED_PAUSE }
+    if fault::makes(InjectedBug::LateRefusal) { REFUSED_PAUSE * 50 } else { REFUSED_PAUSE }
 }
 
 /// What is on its way to a leader.
@@ -235,25 +235,25 @@ async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
             core.waiters.refused(&numbers, Some(leader));
         }
         // Unknown: apply decides, or the next leader's first entry does.
-        Err(error) => tracing::debug!(%error, "a batch of proposals is undecided"),
+        Err(error) => tracing::debug!(%error, "the outcome of a batch of proposals is unknown"),
     }
 }
 
 async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<bool, Error> {
     let question = Question::Propose(wire_pb::ProposeRequest { term: leader.term, leader: leader.node_id, batch });
-    if fault::makes(Mistake::ForwardedTwice) {
+    if fault::makes(InjectedBug::ForwardedTwice) {
         drop(core.ask(leader, question.clone()).await);
     }
     let answer = while_it_leads(leader, core.leader.subscribe(), core.ask(leader, question)).await?;
     match answer {
-        Ok(questions::Answer::Propose(answer)) => Ok(answer.accepted),
+        Ok(unary::Answer::Propose(answer)) => Ok(answer.accepted),
         // Nobody has heard of them.
         Err(Unanswered::Unasked(error)) => {
             tracing::debug!(%error, "cannot forward proposals");
             Ok(false)
         }
         Err(error) => {
-            tracing::debug!(%error, "forwarded proposals are undecided");
+            tracing::debug!(%error, "the outcome of forwarded proposals is unknown");
             Err(Error::TimeoutConnectionLost)
         }
         Ok(_) => Err(Error::TimeoutConnectionLost),

@@ -1,5 +1,5 @@
-//! The room that keys and values may take: the alarm NOSPACE, raised when it is used up, also by what other members took, and
-//! cleared when there is room again.
+//! The storage quota for keys and values. Raises the NOSPACE alarm when the quota is exhausted, including by writes through other
+//! members, and clears it when space is available again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,7 @@ async fn wait_for_room(core: &Core, cost: u64) -> Result<(), Error> {
     }
     // Clients try again and again: one line, and one entry of the log, are enough for all of them.
     if !is_raised(core) {
-        tracing::warn!("database space exceeded; writes are refused until history is compacted or keys are removed");
+        tracing::warn!("database space exceeded; writes are rejected until history is compacted or keys are deleted");
         change(core, AlarmAction::Activate).await?;
     }
     Err(Error::NoSpace)
@@ -109,13 +109,13 @@ pub async fn run(core: Arc<Core>) {
         }
         let (used, quota) = (core.state.database().bytes(), core.options.quota_bytes);
         let (action, why) = match is_raised(&core) {
-            true if look == 0 && has_room(used, quota) => (AlarmAction::Deactivate, "there is room again"),
+            true if look == 0 && has_room(used, quota) => (AlarmAction::Deactivate, "space is available again"),
             false if !fits(used, quota, 1) && core.state.is_clean() => (AlarmAction::Activate, "database space exceeded"),
             _ => continue,
         };
         match change(&core, action).await {
-            Ok(()) => tracing::info!(?action, why, "the alarm NOSPACE has changed"),
-            Err(error) => tracing::debug!(%error, ?action, "the alarm NOSPACE has not changed yet"),
+            Ok(()) => tracing::info!(?action, reason = why, "updated the NOSPACE alarm"),
+            Err(error) => tracing::debug!(%error, ?action, "cannot update the NOSPACE alarm yet"),
         }
     }
 }

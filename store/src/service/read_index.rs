@@ -1,4 +1,4 @@
-//! Linearizable reads: one confirmation by a quorum serves all that wait for one.
+//! Linearizable reads: one quorum confirmation serves all waiting reads.
 //!
 //! A follower sends its vote with the request. If it and the leader form a quorum, no other member is contacted; otherwise the
 //! leader queries the voters for their latest vote. openraft's own linearizable read is not used: in 0.10.0-alpha.37 a long
@@ -11,13 +11,13 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::canvass::{Canvass, Office};
 use super::core::{Confirmation, Core};
+use super::leadership_check::{LeaderState, LeadershipCheck};
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
-use crate::fault::{self, Mistake};
+use crate::fail_points::{self, FailPoint};
+use crate::fault::{self, InjectedBug};
 use crate::limits::PROPOSAL_TIMEOUT;
-use crate::raft::framed::questions::{Answer, Question};
+use crate::raft::framed::unary::{Answer, Question};
 use crate::raft::types::Vote;
 use crate::raft::wire;
 
@@ -32,10 +32,10 @@ const GATHERING: Duration = Duration::from_millis(1);
 /// Waits until local state holds everything that was committed when this was called. Returns when a quorum had said what that is,
 /// if one had to be asked.
 pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
-    if has_everything(core) || fault::makes(Mistake::StaleRead) {
+    if has_everything(core) || fault::makes(InjectedBug::StaleRead) {
         // No other read is answered either while consensus stands still there.
-        fail_points::pass(Moment::BeforeSave).await;
-        fail_points::pass(Moment::AfterSave).await;
+        fail_points::pass(FailPoint::BeforeSave).await;
+        fail_points::pass(FailPoint::AfterSave).await;
         return Ok(None);
     }
     let confirmed = tokio::time::timeout(PROPOSAL_TIMEOUT, async {
@@ -79,7 +79,7 @@ async fn confirm(core: &Core) -> Result<u64, Error> {
 
 /// Confirms for all that wait, again and again, until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
-    let (mut served, mut canvass) = (0, Canvass::default());
+    let (mut served, mut canvass) = (0, LeadershipCheck::default());
     loop {
         let first = tokio::select! {
             first = queue.recv() => first,
@@ -128,7 +128,7 @@ async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Conf
 /// The index that a read at `member` has to wait for, if that member's vote and this leader's are a quorum: the member read
 /// its vote after the read had begun, this leader looks at its own now. Otherwise all have to be asked.
 pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
-    let office = Office::of(core).await.ok()?;
+    let office = LeaderState::of(core).await.ok()?;
     office.confirmed_by(&[office.own(), (member, vote.leader_id)])
 }
 
@@ -139,14 +139,14 @@ pub async fn question(core: &Core) -> Result<Question, Error> {
     Ok(Question::ReadIndex(wire_pb::ReadIndexRequest { member: core.member_id, vote: Some(wire::vote(&vote)) }))
 }
 
-async fn ask(core: &Arc<Core>, canvass: &mut Canvass) -> Result<u64, Error> {
+async fn ask(core: &Arc<Core>, canvass: &mut LeadershipCheck) -> Result<u64, Error> {
     let leader = core.leader().ok_or(Error::NoLeader)?;
     if leader.node_id == core.member_id {
         return canvass.confirm(core).await;
     }
     match core.ask(leader, question(core).await?).await {
         Ok(Answer::ReadIndex(answer)) => Ok(answer.index),
-        Ok(_) => Err(Error::Internal("the leader has answered another question".to_owned())),
+        Ok(_) => Err(Error::Internal("the leader sent a response of the wrong type".to_owned())),
         Err(error) => Err(Error::from_message(&error.to_string())),
     }
 }

@@ -1,4 +1,4 @@
-//! What runs once a member's files are open: consensus, and the tasks around it.
+//! Starts consensus and the background tasks once a member's files are open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,10 @@ use wire_pb::peer_server::PeerServer;
 
 use super::core::Core;
 use super::start::{Queues, StartError};
-use super::{buffers, callers, compactor, corruption, heard, identity, lessor, membership, propose, quota, read_index, upgrade};
+use super::{
+    buffers, compactor, corruption, identity, leader_contact, lessor, membership, propose, quota, reachability, read_index,
+    upgrade,
+};
 use crate::auth::Caller;
 use crate::kv::Leadership;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
@@ -59,7 +62,7 @@ pub(super) async fn consensus(
     tokio::spawn(read_index::run(core.clone(), queues.confirmations));
     tokio::spawn(lessor::run(core.clone()));
     tokio::spawn(membership::run(core.clone()));
-    tokio::spawn(callers::run(core.clone()));
+    tokio::spawn(reachability::run(core.clone()));
     tokio::spawn(quota::run(core.clone()));
     tokio::spawn(buffers::run(core.clone()));
     if let Some(mode) = core.options.auto_compaction {
@@ -108,7 +111,7 @@ fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<Entrance>, budget: &A
                 .initial_connection_window_size(8 << 20)
                 .add_service(service);
             if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
-                tracing::error!(%error, "peers are no longer served");
+                tracing::error!(%error, "the peer server has stopped");
             }
         });
     }
@@ -136,7 +139,7 @@ async fn beat(core: Arc<Core>, raft: Engine) {
 /// Keeps what the rest of the member knows of the leader up to date.
 async fn follow_leader(core: Arc<Core>, raft: Engine) {
     let mut roles = raft.roles();
-    let patience = heard::patience(core.options.election);
+    let patience = leader_contact::patience(core.options.election);
     let mut since = Instant::now();
     loop {
         {
@@ -161,7 +164,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
                 leader_id
             } else {
                 let silence = if leads { raft.quorum_silence() } else { core.heard.silence() };
-                heard::known(leader_id, since.elapsed(), silence, patience)
+                leader_contact::known(leader_id, since.elapsed(), silence, patience)
             };
             core.network.set_cut_off(leads && leader_id.is_none());
             core.metrics.has_leader.set(i64::from(leader_id.is_some()));
@@ -174,7 +177,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
             core.leadership.send_if_modified(|current| std::mem::replace(current, seen) != seen);
         }
         core.note_progress();
-        crate::room::tidy();
+        crate::buffer_pool::tidy();
         tokio::select! {
             changed = roles.changed() => if changed.is_err() { break },
             // What each commit changes is worth a look now and then, not a wake-up each time.
@@ -184,7 +187,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
     }
     if !core.stop.is_cancelled() {
         let why = raft.failure();
-        tracing::error!(why, "consensus has ended; this member has to be started again");
+        tracing::error!(error = why, "consensus has stopped; this member must be restarted");
         core.state.failed().cancel();
     }
     // Without consensus nobody is known to lead.
@@ -206,7 +209,7 @@ async fn introduce(core: Arc<Core>) {
     while core.state.is_restored() {
         let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision { revision: first_revision() });
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {
-            tracing::debug!(%error, "nobody knows yet where the revisions go on");
+            tracing::debug!(%error, "cannot set the first revision yet");
         }
         if core.stop.is_cancelled() {
             return;
@@ -221,7 +224,7 @@ async fn introduce(core: Arc<Core>) {
     while core.state.attributes(core.member_id).as_ref() != Some(&attributes) {
         let operation = wire_pb::proposal::Operation::Attributes(attributes.clone());
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {
-            tracing::debug!(%error, "this member is not introduced yet");
+            tracing::debug!(%error, "cannot publish this member's attributes yet");
         }
         if core.stop.is_cancelled() {
             return;
@@ -236,7 +239,7 @@ async fn introduce(core: Arc<Core>) {
         let version = wire_pb::ClusterVersion { version: format!("{}.0", crate::API_VERSION) };
         let operation = wire_pb::proposal::Operation::ClusterVersion(version);
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {
-            tracing::debug!(%error, "the cluster's version is not set yet");
+            tracing::debug!(%error, "cannot set the cluster version yet");
         }
     }
     // Whoever was introduced long ago comes back with what it knew then.

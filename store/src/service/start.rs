@@ -1,4 +1,4 @@
-//! Starts a member: opens its files, joins consensus, serves clients.
+//! Starts a member: opens its files, joins consensus and serves clients.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -9,25 +9,25 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::callers::Callers;
 use super::consensus::Consensus;
 use super::core::{Confirmation, Core};
 use super::handle::Handle;
-use super::heard::Heard;
 use super::identity::{self, Begin};
+use super::leader_contact::LeaderContact;
 use super::lessor::Lessor;
 use super::membership::Reachable;
 use super::options::Options;
+use super::reachability::Callers;
 use super::run::{Entrance, consensus};
 use super::waiters::Waiters;
-use super::{alone, join};
+use super::{force_new_cluster, join};
+use crate::address::{Address, EndpointUrl};
 use crate::auth::tokens::Tokens;
-use crate::backup::Transcript;
+use crate::backup::WalMirror;
 use crate::etcd::Serves;
 use crate::kv::Leadership;
 use crate::log_version::TooOld;
 use crate::metrics::Metrics;
-use crate::place::{Address, Place};
 use crate::raft::log::device::Device;
 use crate::raft::log::{LogStore, OpenError};
 use crate::raft::network::Network;
@@ -37,8 +37,12 @@ use crate::state::rocks::Budget;
 use crate::state::store::{Identity, State};
 use crate::tls::{self, Connection, Connector, Dial, TlsError};
 
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::Environment as Surroundings;
+
 /// What to do about data that cannot be trusted.
-const REPLACE: &str = "remove the member and its data and let it join again; without a quorum of others, restore a snapshot";
+const REPLACE: &str = "remove the member and its data and let it join again; if the others have no quorum, restore a snapshot";
 
 /// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
@@ -73,11 +77,11 @@ pub enum StartError {
     /// The member has had a log, and its directory is without one.
     #[error(
         "this member's log is not in {0}: mount its disk or name it with --wal-dir. If it is lost, remove the member and its data and \
-         let it join again; the last one of a cluster goes on with --force-new-cluster"
+         let it join again; start the last member of a cluster with --force-new-cluster"
     )]
     LogLost(std::path::PathBuf),
     /// A member that is new or restored would take the vote and the entries of an earlier one for its own.
-    #[error("the log in {0} is that of an earlier member: empty that folder, or name another with --wal-dir")]
+    #[error("the log in {0} belongs to an earlier member: empty that directory, or choose another with --wal-dir")]
     LogOfAnother(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
@@ -92,17 +96,17 @@ pub enum StartError {
     #[error("cannot join the cluster: {0}")]
     Refused(String),
     /// The member no longer knows who it is.
-    #[error("this member's identity is lost, damaged or of a newer version; {REPLACE}")]
+    #[error("this member's identity is missing, damaged or from a newer version; {REPLACE}")]
     Identity,
     /// The first comparison with the others failed.
     #[error("found data inconsistency with peers; {REPLACE}")]
     Inconsistent,
     /// What an etcd left cannot be gone on with.
-    #[error("cannot go on with the data of an etcd that is there")]
+    #[error("cannot migrate the existing etcd data")]
     TakeOver(#[source] Box<crate::backup::BackupError>),
     /// The others know this member, and its data is gone.
     #[error(
-        "member {0:x} has already been bootstrapped, and its data is not there: remove it from the cluster (etcdctl member remove \
+        "member {0:x} has already been bootstrapped, but its data is missing: remove it from the cluster (etcdctl member remove \
          {0:x}), add it again (etcdctl member add) and start it with --initial-cluster-state=existing"
     )]
     Bootstrapped(u64),
@@ -133,7 +137,7 @@ pub struct Service;
 pub(super) struct Queues {
     pub(super) proposals: mpsc::Receiver<u64>,
     pub(super) confirmations: mpsc::Receiver<Confirmation>,
-    pub(super) transcript: Option<Transcript>,
+    pub(super) transcript: Option<WalMirror>,
 }
 
 impl Service {
@@ -161,8 +165,8 @@ impl Service {
 
     /// Starts a member on the caller's runtime, with the caller's disk and network. It listens
     /// nowhere: whoever has the handle is its client.
-    pub async fn start_within(options: Options, surroundings: Surroundings) -> Result<Handle, StartError> {
-        let Surroundings { log, dial, peers } = surroundings;
+    pub async fn start_within(options: Options, surroundings: Environment) -> Result<Handle, StartError> {
+        let Environment { log, dial, peers } = surroundings;
         let world = World {
             log: Some(log),
             connector: Connector::over(dial),
@@ -173,8 +177,8 @@ impl Service {
     }
 }
 
-/// What stands in for the machine under a member.
-pub struct Surroundings {
+/// Replacements for a member's disk and network.
+pub struct Environment {
     /// The log's disk. The state machine's files are in the data directory all the same.
     pub log: Arc<dyn Device>,
     /// The way to peers.
@@ -246,7 +250,7 @@ impl Listeners {
             peers.push((bind("peers", &place.address).await?, place.tls));
         }
         let serves =
-            |places: &[Place], serves: Serves| places.iter().map(move |place| (place.clone(), serves)).collect::<Vec<_>>();
+            |places: &[EndpointUrl], serves: Serves| places.iter().map(move |place| (place.clone(), serves)).collect::<Vec<_>>();
         let first = if options.listen_client_http.is_empty() { Serves::Everything } else { Serves::Grpc };
         let wanted = [
             serves(&options.listen_client, first),
@@ -259,7 +263,7 @@ impl Listeners {
             let socket = bound.listen().map_err(io("cannot listen for clients"))?;
             clients.push(crate::etcd::Listener { socket, tls, clear, serves });
         }
-        let first = clients.first().ok_or_else(|| StartError::Options("no address for clients is given".to_owned()))?;
+        let first = clients.first().ok_or_else(|| StartError::Options("no client listen address was given".to_owned()))?;
         let client_address = first.socket.address().map_err(io("cannot listen for clients"))?;
         Ok(Self { peers, clients, client_address })
     }
@@ -275,9 +279,9 @@ struct Spoken {
 }
 
 /// `http` and `https` at one port are one listener, as with etcd.
-fn together(places: impl Iterator<Item = (Place, Serves)>) -> Vec<Spoken> {
+fn together(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<Spoken> {
     let mut all: Vec<Spoken> = Vec::new();
-    for (Place { address, tls }, serves) in places {
+    for (EndpointUrl { address, tls }, serves) in places {
         let same = all.iter_mut().find(|known| known.address == address && known.serves == serves);
         match same.filter(|known| matches!(known.address, Address::Port(_)) && known.tls != tls && known.clear == tls) {
             Some(known) => (known.tls, known.clear) = (true, true),
@@ -372,7 +376,7 @@ fn open(
         }
         let transcript = transcript(&options, identity, is_new, &log, &state);
         if options.force_new_cluster {
-            alone::go_on_alone(&options, member_id, &log, &state)?;
+            force_new_cluster::go_on_alone(&options, member_id, &log, &state)?;
         }
         drop(entered);
         let removed = CancellationToken::new();
@@ -393,7 +397,7 @@ fn open(
             reachable: Reachable::default(),
             changing: tokio::sync::Mutex::new(()),
             callers: Callers::default(),
-            heard: Heard::default(),
+            heard: LeaderContact::default(),
             leader: watch::Sender::new(None),
             leadership: watch::Sender::new(Leadership { member_id, leader_id: None, term: 0 }),
             confirmations: sender,
@@ -409,11 +413,11 @@ fn open(
 }
 
 /// The copy of the log that etcd's tools read. Nobody else misses it: a member goes on where it cannot be opened. Blocks.
-fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStore, state: &State) -> Option<Transcript> {
+fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStore, state: &State) -> Option<WalMirror> {
     // A log that lies elsewhere is looked for there.
     let segments_max = options.transcript.filter(|_| options.log_dir.is_none())?;
     let open = || {
-        let Some(mut transcript) = Transcript::open(&options.data_dir, identity, is_new, segments_max)? else { return Ok(None) };
+        let Some(mut transcript) = WalMirror::open(&options.data_dir, identity, is_new, segments_max)? else { return Ok(None) };
         let applied = state.applied().0.map_or(0, |applied| applied.index + 1);
         let completed = transcript.complete(log.begin(), applied, |from, upto| log.read(from, upto));
         if completed.is_err() {
@@ -423,7 +427,7 @@ fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStor
         Ok(Some(transcript))
     };
     open().unwrap_or_else(|error: std::io::Error| {
-        tracing::warn!(%error, "cannot open the copy of the log that etcd's tools read");
+        tracing::warn!(%error, "cannot open the etcd-format WAL mirror");
         None
     })
 }
@@ -451,7 +455,7 @@ fn is_locked(error: &dyn std::error::Error) -> bool {
 }
 
 fn create(data_dir: &Path) -> Result<(), StartError> {
-    crate::folder::make(data_dir).map_err(io(format!("cannot create {}", data_dir.display())))
+    crate::directory::make(data_dir).map_err(io(format!("cannot create {}", data_dir.display())))
 }
 
 #[cfg(test)]
@@ -460,7 +464,7 @@ mod tests {
 
     #[test]
     fn one_port_may_speak_with_and_without_tls() {
-        let place = |port: &str, tls| (Place { address: Address::Port(port.to_owned()), tls }, Serves::Everything);
+        let place = |port: &str, tls| (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything);
         let spoken =
             |port: &str, tls, clear| Spoken { address: Address::Port(port.to_owned()), serves: Serves::Everything, tls, clear };
         let all = together([place("a:1", false), place("a:2", true), place("a:1", true)].into_iter());

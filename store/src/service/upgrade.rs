@@ -1,5 +1,5 @@
-//! Takes a cluster on to the newest version of the log that all its members know: each says its own in the log, and the leader raises
-//! the cluster's by the rule of [`crate::log_version`]. Once the cluster has this member's version nothing of this runs.
+//! Upgrades a cluster to the newest log version that all members support. Each member publishes its own version in the log, and
+//! the leader raises the cluster's according to [`crate::log_version`]. This stops once the cluster has this member's version.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub async fn raise(core: &Core) {
     let Some(next) = log_version::next(cluster, &known) else { return };
     let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });
     if let Err(error) = propose::submit_under(core, leader, operation).await {
-        tracing::debug!(%error, "the version of the log is not raised yet");
+        tracing::debug!(%error, "cannot raise the log version yet");
     }
 }
 

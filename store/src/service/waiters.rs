@@ -1,8 +1,8 @@
-//! Who waits for which proposal on this member.
+//! Tracks the callers on this member that are waiting for proposals.
 //!
-//! A proposal's result comes from this member's own apply, found by proposer and number. A proposal
-//! is bound to one leader; once an entry of a later leader is applied, the earlier leader's
-//! proposals that were not applied can never be, and may safely be sent again.
+//! A proposal's result comes from this member's own apply and is matched by proposer and sequence number. A proposal is bound to
+//! one leader: once an entry of a later leader is applied, the earlier leader's unapplied proposals can never be applied and are
+//! safe to resend.
 //!
 //! A proposal to a partitioned leader waits for the request's timeout, as in etcd, and not just for one leader lease. A member
 //! that learns of the next leader in that time knows the outcome and can retry.
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::raft::types::LeaderId;
 use crate::state::apply::Decided;
 
@@ -160,7 +160,7 @@ impl Waiters {
     pub fn refused(&self, numbers: &[u64], by: Option<LeaderId>) {
         let mut inner = self.inner.lock();
         for number in numbers {
-            if inner.pending.get(number).is_some_and(|pending| pending.sent == by || fault::makes(Mistake::LateRefusal)) {
+            if inner.pending.get(number).is_some_and(|pending| pending.sent == by || fault::makes(InjectedBug::LateRefusal)) {
                 self.requeue(&mut inner, *number);
             }
         }

@@ -1,4 +1,4 @@
-//! Applies committed entries: opens their batches, runs each proposal, writes all in one batch.
+//! Applies committed entries: decodes their batches, executes each proposal and writes the results in one write batch.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use super::keys;
 use super::view::{self, Found, Newest, Overlay, Pending, Wanted};
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::limits::{IN_PLACE_KEYS_MAX, RECENT_EVENTS_BYTES_MAX};
 use crate::log_version::{LogVersion, TooOld};
 use crate::mvcc::range::{KeyRange, RangeEnd};
@@ -406,12 +406,12 @@ impl<'a> Writer<'a> {
         }
         if !self.applied.changes.is_empty() {
             self.batch.put_cf(&self.families.meta, REVISION, self.memory.revision.to_be_bytes());
-            fail_points::reach_locked(Moment::BeforeVisible);
+            fail_points::reach_locked(FailPoint::BeforeVisible);
         }
-        fail_points::reach(Moment::BeforeCommit);
+        fail_points::reach(FailPoint::BeforeCommit);
         self.database.write_counted(self.batch, self.growth)?;
         super::counting::note(self.database, &self.applied.changes);
-        fail_points::reach(Moment::AfterCommit);
+        fail_points::reach(FailPoint::AfterCommit);
         Ok(self.applied)
     }
 }

@@ -1,4 +1,4 @@
-//! What the log says about the cluster as a whole: who members are, alarms, users, the API's version.
+//! Cluster-wide state replicated through the log: members, alarms, users and the API version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

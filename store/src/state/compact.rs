@@ -1,7 +1,7 @@
-//! Removes from disk what compaction made unreachable, after the fact and in small steps.
+//! Physical compaction: deletes the versions that a compaction made unreachable, afterwards and in small steps.
 //!
-//! Not part of the replicated state: members do it when they like. A version goes once a newer one
-//! exists at or before the compacted revision, a removal once it lies before it.
+//! This is not part of the replicated state; each member runs it on its own schedule. A version is deleted once a newer one
+//! exists at or before the compacted revision, and a tombstone once it is older than that revision.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::database::{CLEANED, Database, KEYS, META, REVISIONS, Size, StateError};
 use super::keys;
-use crate::fail_points::{self, Moment};
-use crate::fault::{self, Mistake};
+use crate::fail_points::{self, FailPoint};
+use crate::fault::{self, InjectedBug};
 
 /// Deletions that are written together, where nobody says otherwise.
 pub const STEP: usize = 500;
@@ -85,9 +85,9 @@ pub fn clean(
         }
         if batch.len() >= step {
             let Removed { versions, bytes } = std::mem::take(&mut removed);
-            fail_points::reach(Moment::BeforeCompactBatch);
+            fail_points::reach(FailPoint::BeforeCompactBatch);
             database.write_counted(std::mem::take(&mut batch), less(bytes))?;
-            fail_points::reach(Moment::AfterCompactBatch);
+            fail_points::reach(FailPoint::AfterCompactBatch);
             taken.clear();
             if !rest(versions) {
                 return Ok(None);
@@ -97,10 +97,10 @@ pub fn clean(
     }
     rows.status()?;
     batch.put_cf(&database.family(META)?, CLEANED, compacted.to_be_bytes());
-    fail_points::reach(Moment::BeforeCompactEnd);
+    fail_points::reach(FailPoint::BeforeCompactEnd);
     database.write_counted(batch, less(removed.bytes))?;
     database.torn.store(false, Ordering::Relaxed);
-    fail_points::reach(Moment::AfterCompactEnd);
+    fail_points::reach(FailPoint::AfterCompactEnd);
     Ok(Some(removed.versions))
 }
 
@@ -129,7 +129,7 @@ fn versions(
     options.set_prefix_same_as_start(true);
     let mut iterator = database.db.raw_iterator_cf_opt(&family, options);
     iterator.seek(keys::version(key, compacted));
-    let mut newest = !fault::makes(Mistake::CleansTooMuch);
+    let mut newest = !fault::makes(InjectedBug::CleansTooMuch);
     while let Some((stored, record)) = iterator.item() {
         let (escaped, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         if escaped != prefix {

@@ -1,4 +1,4 @@
-//! Counts of long intervals on RocksDB: what [`Counts`](crate::mvcc::counts::Counts) does not know is walked, and told to it.
+//! Counts large ranges in RocksDB: scans the spans that [`Counts`](crate::mvcc::counts::Counts) lacks, and records them there.
 
 use super::apply::Change;
 use super::database::{COMPACTED, Database, StateError};

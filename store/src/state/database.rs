@@ -1,4 +1,4 @@
-//! One open database of the state machine: its column families, and what is kept in memory of it.
+//! An open state machine database: its column families and the parts of it that are cached in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, Error
 use super::lookups::Lookups;
 use super::rocks::Budget;
 use crate::auth::Auth;
-use crate::folder::Passing;
+use crate::directory::DirectoryGuard;
 use crate::log_version::{LogVersion, TooOld, Versions};
 use crate::mvcc::counts::Counts;
 use crate::raft::types::{LogId, StoredMembership};
@@ -67,7 +67,7 @@ pub enum StateError {
     #[error("the state machine's {0} is damaged")]
     Damaged(&'static str),
     /// A file could not be touched.
-    #[error("the state machine's files failed")]
+    #[error("cannot access the state machine's files")]
     Io(#[from] std::io::Error),
     /// Newer members have written it.
     #[error(transparent)]
@@ -168,7 +168,7 @@ pub struct Database {
     pub db: DBWithThreadMode<MultiThreaded>,
     path: PathBuf,
     /// Set once another one has its place. Dropped after RocksDB, which still writes when it is closed.
-    replaced: OnceLock<Passing>,
+    replaced: OnceLock<DirectoryGuard>,
     /// As it is in `meta`; held while that is written.
     size: Mutex<Size>,
     /// The bytes of it, for each put that asks whether there is room.
@@ -237,7 +237,7 @@ impl Database {
     fn message<M: Message + Default>(&self, key: &[u8]) -> Result<Option<M>, StateError> {
         let stored = self.db.get_cf(&self.family(META)?, key)?;
         let message = stored.map(|stored| M::decode(stored.as_slice())).transpose();
-        message.map_err(|_| StateError::Damaged("description of the cluster"))
+        message.map_err(|_| StateError::Damaged("cluster metadata"))
     }
 
     /// A column family.
@@ -404,7 +404,7 @@ impl Database {
 
     /// Another one has its place: its files go once nobody reads them any more.
     pub fn replaced(&self) {
-        self.replaced.get_or_init(|| Passing::new(self.path.clone()));
+        self.replaced.get_or_init(|| DirectoryGuard::new(self.path.clone()));
     }
 
     /// Bytes on disk.

@@ -1,11 +1,11 @@
-//! Answers to ranges as the bytes that clients get, written while the keys are read: no key or value is copied twice.
+//! Encodes range responses in wire format while the keys are read, so that no key or value is copied twice.
 
 use bytes::BufMut;
 use kontiki_proto::etcdserverpb as pb;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::keys::Version;
-use crate::room;
+use crate::buffer_pool;
 
 /// Bytes of the first piece. A long answer is many pieces, so that none is copied to grow.
 pub const FIRST_BYTES: usize = 1024;
@@ -42,7 +42,7 @@ impl Answer {
         let length = length(kv);
         let needed = length + 2 * encoded_len_varint(u64::MAX);
         if self.last.capacity() - self.last.len() < needed {
-            let next = if needed > room::PIECE_BYTES { Vec::with_capacity(needed) } else { room::take() };
+            let next = if needed > buffer_pool::PIECE_BYTES { Vec::with_capacity(needed) } else { buffer_pool::take() };
             let full = std::mem::replace(&mut self.last, next);
             // Some clients take empty frames for an attack, and end the connection after a hundred.
             self.pieces.extend((!full.is_empty()).then_some(full));

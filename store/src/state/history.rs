@@ -1,4 +1,4 @@
-//! Events for watches: the newest from memory, older ones from the database.
+//! Event history for watches: recent events from memory, older ones from the database.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

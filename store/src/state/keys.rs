@@ -1,7 +1,7 @@
-//! How keys, revisions and versions are laid out in RocksDB.
+//! The layout of keys, revisions and versions in RocksDB.
 //!
-//! `keys`: escaped key, then the inverted revision, so that an ascending scan meets the newest
-//! version of a key first. `revisions`: revision and place in it, then nothing else in the key.
+//! In `keys`, the RocksDB key is the escaped key followed by the inverted revision, so that an ascending scan finds the newest
+//! version of a key first. In `revisions`, it is only the revision and the sub-revision.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Situations in which other stores went wrong; `docs/known-raft-faults.md` says which.
+//! Regression tests for bugs that other stores have had; `docs/known-raft-faults.md` lists them.
 #![allow(clippy::unwrap_used)]
 
 use futures::FutureExt;

@@ -1,4 +1,4 @@
-//! The version of the log as the state has it: raised by an entry, and kept with what was applied.
+//! The log version in the state machine: raised by a log entry and stored with the applied state.
 
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use prost::Message;
@@ -15,7 +15,7 @@ impl Writer<'_> {
         if next > cluster {
             self.memory.versions = Versions::new(next, own)?;
             self.put_meta(LOG_VERSION, raise.encode_to_vec());
-            tracing::info!(from = cluster.number(), to = next.number(), "raised the version of the cluster's log");
+            tracing::info!(from = cluster.number(), to = next.number(), "raised the cluster's log version");
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! What the database said of keys that were looked for lately and have not changed since.
+//! A cache of recent database lookups of keys that have not changed since.
 //!
-//! A transaction compares a key and then writes it, and many compare the same one: every object that is made in a namespace asks
-//! whether that is still there. The database would search all of its tables each time.
+//! A transaction compares a key and then writes it, and many transactions compare the same key: creating any namespaced object
+//! checks that its namespace still exists. Without the cache the database would search all of its tables each time.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! What each operation does to the keys: put, delete, transactions, leases.
+//! The effect of each operation on the keys: put, delete, transactions and leases.
 
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
@@ -7,7 +7,7 @@ use kontiki_proto::mvccpb::KeyValue;
 
 use super::apply::Writer;
 use super::database::StateError;
-use super::sifting;
+use super::range_scan;
 use super::view::{self, Wanted};
 use crate::error::Error;
 use crate::limits::{IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, RECENT_EVENTS_BYTES_MAX};
@@ -41,7 +41,7 @@ impl Writer<'_> {
         let found = if range.end == RangeEnd::Single || request.prev_kv {
             self.scan(&range, everything)?
         } else {
-            crate::blocking::here(|| sifting::removable(self.database, &self.overlay, &range, everything.revision))?
+            crate::blocking::here(|| range_scan::removable(self.database, &self.overlay, &range, everything.revision))?
         };
         let prev_kvs = if request.prev_kv { found.kvs.clone() } else { vec![] };
         for previous in found.kvs {
@@ -137,7 +137,7 @@ impl Writer<'_> {
             let holds = if range.end == RangeEnd::Single {
                 compare::holds(condition, &self.scan(&range, everything)?.kvs)
             } else {
-                crate::blocking::here(|| sifting::holds(self.database, &self.overlay, condition, everything.revision))?
+                crate::blocking::here(|| range_scan::holds(self.database, &self.overlay, condition, everything.revision))?
             };
             if !holds {
                 succeeded = false;
@@ -210,9 +210,9 @@ impl Writer<'_> {
         let revision = if request.revision <= 0 { current } else { request.revision };
         let range = KeyRange::new(&request.key, &request.range_end);
         let found = if range.end == RangeEnd::Single {
-            self.scan(&range, sifting::wanted(request, revision))?
+            self.scan(&range, range_scan::wanted(request, revision))?
         } else {
-            crate::blocking::here(|| sifting::found(self.database, &self.overlay, request, revision))?
+            crate::blocking::here(|| range_scan::found(self.database, &self.overlay, request, revision))?
         };
         Ok(select::finish(request, found.kvs, i64::try_from(found.count).unwrap_or(i64::MAX)))
     }
@@ -238,7 +238,7 @@ pub fn read_only(
     let overlay = view::Overlay::new();
     let mut succeeded = true;
     for condition in &request.compare {
-        succeeded = succeeded && sifting::holds(database, &overlay, condition, current)?;
+        succeeded = succeeded && range_scan::holds(database, &overlay, condition, current)?;
     }
     let header = Some(pb::ResponseHeader { revision: current, ..Default::default() });
     let mut responses = Vec::new();
@@ -249,7 +249,7 @@ pub fn read_only(
                     Ok(revision) => revision,
                     Err(refused) => return Ok(Err(refused)),
                 };
-                let found = sifting::found(database, &overlay, nested, revision)?;
+                let found = range_scan::found(database, &overlay, nested, revision)?;
                 let count = i64::try_from(found.count).unwrap_or(i64::MAX);
                 let mut response = select::finish(nested, found.kvs, count);
                 response.header = header;

@@ -1,4 +1,4 @@
-//! Reads of the state machine, at any revision that is not compacted. A read never waits for an entry that is being applied.
+//! Reads from the state machine at any revision that is not compacted. A read never waits for an entry that is being applied.
 
 use bytes::BufMut;
 use kontiki_proto::etcdserverpb as pb;
@@ -7,14 +7,14 @@ use prost::Message;
 use super::encoded::{self, Answer};
 use super::keys::Version;
 use super::operations;
+use super::range_scan;
 use super::shared::{Body, Encoded};
-use super::sifting;
 use super::store::{Present, State};
 use super::view::{self, Overlay};
+use crate::buffer_pool;
 use crate::error::Error;
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::select;
-use crate::room;
 use crate::watch::History;
 
 /// How often a read that a compaction overtakes begins anew.
@@ -37,8 +37,8 @@ impl State {
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.whole(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
-            let found =
-                sifting::found(&present.database, &Overlay::new(), request, revision).map_err(|error| self.unreadable(&error))?;
+            let found = range_scan::found(&present.database, &Overlay::new(), request, revision)
+                .map_err(|error| self.unreadable(&error))?;
             let count = i64::try_from(found.count).unwrap_or(i64::MAX);
             let mut response = select::finish(request, found.kvs, count);
             response.header = Some(self.header(present.revision));
@@ -96,7 +96,7 @@ impl State {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
             let count = self.visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
-            let pieces = finish(request, answer, limit, count).into_iter().map(room::written).collect();
+            let pieces = finish(request, answer, limit, count).into_iter().map(buffer_pool::written).collect();
             Ok((revision, Body { revision: present.revision, pieces }))
         })
     }

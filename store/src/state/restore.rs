@@ -1,4 +1,4 @@
-//! Turns the state in a snapshot into that of a new cluster.
+//! Converts the state in a snapshot into the state of a new cluster.
 
 use std::collections::BTreeSet;
 

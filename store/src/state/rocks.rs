@@ -1,4 +1,4 @@
-//! RocksDB, kept small: one budget for all column families of a member.
+//! RocksDB options for a small footprint: all column families of a member share one memory budget.
 
 use std::path::Path;
 

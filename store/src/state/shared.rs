@@ -1,8 +1,8 @@
-//! Long answers that several clients get: read and encoded once, for as long as one of them is still being sent.
+//! Shares a large response between clients: it is read and encoded once, and reused while it is still being sent to any of them.
 //!
-//! After a restart of API servers, or of a controller that many run, the same long lists are asked for by many at once. Nothing
-//! is kept for later: the last client that an answer goes to takes it along.
-//! Invariant: whoever joins gets what a read of his own would have found.
+//! After a restart of the API servers, or of a controller with many instances, many clients request the same large lists at once.
+//! Nothing is cached for later: a response is freed once it has been sent to its last client.
+//! Invariant: a client that joins a shared response gets what its own read would have returned.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};

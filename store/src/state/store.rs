@@ -1,8 +1,8 @@
-//! The state machine as the rest of the store sees it: apply, read, follow, replace.
+//! The state machine's interface to the rest of the store: apply, read, watch and replace.
 
+mod maintenance;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::apply::{self, Change, Decided};
 use super::database::{Database, Lease, Memory, StateError};
+use super::directories;
 use super::history::{self, Recent};
-use super::places;
 use super::rocks::Budget;
 use super::shared::Answers;
 use crate::auth::Auth;
@@ -32,7 +32,7 @@ use crate::metrics::changes::Changes;
 use crate::mvcc::range::KeyRange;
 use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::watch::parking::Parking;
-use crate::watch::resume::{self, Way};
+use crate::watch::resume::{self, ResumeMode};
 use crate::watch::{Batch, History, Lost};
 
 /// How long a thread waits for entries that are being applied before its other tasks move away.
@@ -126,9 +126,9 @@ impl Known {
 impl State {
     /// Opens the state below a directory.
     pub fn open(root: &Path, identity: Identity, budget: Arc<Budget>, tokens: Arc<Tokens>) -> Result<Self, StateError> {
-        crate::folder::make(root)?;
-        let name = places::current(root)?;
-        places::remove_others(root, &name)?;
+        crate::directory::make(root)?;
+        let name = directories::current(root)?;
+        directories::remove_others(root, &name)?;
         let database = Database::open(&root.join(&name), &budget)?;
         // RocksDB syncs its own folder, not that the folder is there: a power cut would take a new one with all that was flushed.
         std::fs::File::open(root)?.sync_all()?;
@@ -393,7 +393,7 @@ impl History for State {
     }
 
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
-        let way = Way::of(from, follows, || self.compacted())?;
+        let way = ResumeMode::of(from, follows, || self.compacted())?;
         let recent = self.recent.read().events(range, from, to);
         if let Some(batch) = recent {
             return Ok(way.through_memory(batch, || self.compacted()));

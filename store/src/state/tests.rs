@@ -1,6 +1,6 @@
-//! The state machine on RocksDB against the model in memory: random operations in random batches,
-//! with compactions, clean-ups, restarts and restored snapshots between them; every answer, every read at every
-//! revision and the whole history must be the same.
+//! Compares the RocksDB state machine with the in-memory model. Random operations run in random batches, interleaved with
+//! compactions, cleanups, restarts and snapshot restores; every response, every read at every revision and the whole history
+//! must match.
 #![allow(clippy::unwrap_used)]
 
 mod applying;

@@ -1,4 +1,4 @@
-//! Reads of keys at a revision, over what is stored and over what is about to be.
+//! Reads keys at a revision from the stored data, overlaid with pending writes.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Connections with or without TLS, over ports or sockets' files: accepted in tasks of their own, opened
-//! when first used.
+//! Plain and TLS connections over TCP or Unix sockets. Incoming connections are accepted on their own tasks; outgoing ones are
+//! opened on first use.
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::{ClientFiles, TlsError, TlsFiles, client_config, only_client_config};
-use crate::place::{Address, Place};
+use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
 
 /// Whoever comes has this long to shake hands, as with etcd: where hundreds come at once, the last ones wait for long, and those
@@ -352,7 +352,7 @@ enum Target {
 
 impl Target {
     fn of(url: &str) -> Self {
-        let Ok(place) = url.parse::<Place>() else { return Self::Port };
+        let Ok(place) = url.parse::<EndpointUrl>() else { return Self::Port };
         let host = place.tls.then(|| place.host().to_owned());
         match place.address {
             Address::Port(_) => Self::Port,

@@ -1,12 +1,12 @@
-//! Transport security: certificates from files, mutual authentication, one crypto provider.
+//! TLS: certificates from files, mutual authentication and a single crypto provider.
 //!
-//! In come the files that the flags name; out come rustls' configurations and connections.
-//! Invariant: where authorities are given, nobody is served or trusted without a certificate of theirs.
+//! Builds rustls configurations and connections from the files that the flags name.
+//! Invariant: if CAs are configured, no client is served and no server is trusted without a certificate issued by one of them.
 
 mod connection;
-mod fresh;
-mod life;
+mod expiry;
 mod names;
+mod reload;
 mod revocation;
 pub mod self_signed;
 #[cfg(test)]
@@ -26,11 +26,15 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 pub use self::connection::{Callers, Connection, Connector, Dial, Dialing, Io, accept};
-pub use self::fresh::{Fresh, Stamp, stamp};
 use self::names::Names;
 pub use self::names::{anyone, is_of_suite};
+pub use self::reload::{ReloadingCert, Stamp, stamp};
 use self::revocation::Revocation;
 use self::verifier::Verifier;
+
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::reload::ReloadingCert as Fresh;
 
 /// PEM files of one identity, and whom it trusts.
 #[derive(Clone, Debug, Default)]
@@ -118,13 +122,13 @@ pub enum TlsError {
     #[error("unusable certificate or key")]
     Rustls(#[from] rustls::Error),
     /// The certificate authorities are unusable.
-    #[error("unusable certificate authorities")]
+    #[error("unusable CA certificates")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
     /// A certificate of one's own cannot be made.
-    #[error("cannot make a certificate")]
+    #[error("cannot generate a certificate")]
     Make(#[from] rcgen::Error),
     /// A file cannot be read or written.
-    #[error("cannot read or write a certificate's file")]
+    #[error("cannot read or write a certificate file")]
     File(#[from] std::io::Error),
 }
 
@@ -205,7 +209,7 @@ fn client_verifier(
 /// What clients, or peers, meet.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = files.provider()?;
-    let identity = Fresh::new(files.cert.clone(), files.key.clone(), provider.clone())?;
+    let identity = ReloadingCert::new(files.cert.clone(), files.key.clone(), provider.clone())?;
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&files.versions())?;
     let builder = match &files.ca {
         Some(ca) => {
@@ -229,7 +233,7 @@ pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
 fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TlsError> {
     let (cert, key) = files.client.clone().unwrap_or_else(|| (files.cert.clone(), files.key.clone()));
     let provider = files.provider()?;
-    let identity = Fresh::new(cert, key, provider.clone())?;
+    let identity = ReloadingCert::new(cert, key, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&files.versions())?;
     let verifier = if files.trusts_anyone {
         names::anyone(provider)
@@ -253,7 +257,7 @@ fn only_client_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsError
     let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &files.identity {
-        Some((cert, key)) => builder.with_client_cert_resolver(Fresh::new(cert.clone(), key.clone(), provider)?),
+        Some((cert, key)) => builder.with_client_cert_resolver(ReloadingCert::new(cert.clone(), key.clone(), provider)?),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];

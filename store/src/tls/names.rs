@@ -1,4 +1,4 @@
-//! Names in certificates, and of cipher suites and errors, as etcd has them.
+//! etcd-compatible handling of the names in certificates, of cipher suite names and of TLS error texts.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Lists of revoked certificates that are read again when their file changes: as with etcd, the next handshake knows of it.
+//! Reloads certificate revocation lists (CRLs) when their file changes. As in etcd, a change applies from the next handshake.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl Revocation {
             return Ok(verifier.clone());
         }
         let verifier = client_verifier(&self.files, &self.roots, &self.provider)
-            .map_err(|error| Error::General(format!("the list of revoked certificates cannot be used: {error}")))?;
+            .map_err(|error| Error::General(format!("cannot use the certificate revocation list: {error}")))?;
         *last = file.map(|file| (file, verifier.clone()));
         Ok(verifier)
     }

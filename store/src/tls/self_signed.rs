@@ -1,4 +1,4 @@
-//! A certificate of one's own, for `--auto-tls` and `--peer-auto-tls`: made once, kept with the data.
+//! The self-signed certificate for `--auto-tls` and `--peer-auto-tls`: generated once and stored in the data directory.
 
 use std::fs::File;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Two sides shake hands, with certificates that tests write.
+//! Handshake tests with certificates that the tests generate.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;

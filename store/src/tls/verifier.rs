@@ -1,7 +1,7 @@
-//! Whose certificate is accepted, beyond what webpki verifies: certificates that are their own authority, and only certain names.
+//! Certificate verification beyond webpki's: accepts trusted self-signed CA certificates as leaves, and restricts names.
 //!
-//! The first are what `openssl req -x509` makes, and many small clusters use. webpki refuses an authority at the end of a chain; Go's TLS,
-//! and so etcd, takes one that is trusted. That gives nothing away: who has an authority's key can sign any certificate with it.
+//! `openssl req -x509` produces such certificates, and many small clusters use them. webpki rejects a CA certificate as a leaf;
+//! Go's TLS, and therefore etcd, accepts it if it is trusted. This is no weaker: the holder of a CA key can sign any certificate.
 
 use std::sync::Arc;
 

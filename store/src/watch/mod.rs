@@ -1,10 +1,9 @@
-//! Watches: a position in history for each, moved forward by a task of its own when there is room for what it reads.
+//! Watches. Each has a position in the history, which its own task advances when the consumer has capacity for more events.
 //!
-//! In comes a [`History`] (recent events in memory, older ones from disk) and a request; out comes a
-//! bounded stream of responses. A watch pulls; nothing is pushed to it. So a slow consumer merely
-//! reads later, from disk if it must, and holds up nobody. Where it goes on is decided by [`Position`] and
-//! [`resume`], which are pure; this file reads and waits.
-//! Invariant: events arrive in revision order, none lost or repeated, a revision never split.
+//! Takes a [`History`] (recent events in memory, older ones on disk) and a request, and returns a bounded stream of responses.
+//! A watch pulls events; nothing is pushed to it. A slow consumer therefore just reads later, from disk if necessary, and blocks
+//! no one else. [`Position`] and [`resume`] decide where a watch continues and do no I/O; this file reads and waits.
+//! Invariant: events arrive in revision order, none is lost or repeated, and a revision is never split.
 
 pub mod parking;
 mod position;

@@ -1,7 +1,7 @@
-//! Watches of keys that nobody writes are parked: a write looks up those that want it, and costs nothing for all the others.
+//! Parks watches whose keys are not being written. A write looks up the watches that match it and costs the others nothing.
 //!
-//! In: the keys that watches wait for, and every change in the order of revisions. Out: who has to read on, and from where.
-//! Invariant: a parked watch has nothing to hear up to the last revision that was told, or it is among the woken of its stream.
+//! Takes the keys that watches wait for and every change in revision order; returns which watches resume, and from where.
+//! Invariant: a parked watch either has no events up to the last announced revision, or is in its stream's woken set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

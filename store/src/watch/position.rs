@@ -1,14 +1,14 @@
-//! How far a watch has come. Pure: in come its request and batches of history, out come the events that it is told.
+//! A watch's position in the history. Takes its request and batches of history, and returns the events to send. No I/O.
 //!
-//! One that begins in the past reads history until it has once read all that there was; from then on it follows, and whenever it has
-//! read everything it is ahead, and waits. What a compaction means for each is in [`super::resume`].
+//! A watch that starts in the past reads history until it has caught up once; from then on it is live, and whenever it has read
+//! everything it is ahead and waits. [`super::resume`] defines what a compaction means in each state.
 
 use kontiki_proto::etcdserverpb::WatchCreateRequest;
 use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
 use kontiki_proto::mvccpb::{Event, event::EventType};
 
 use super::Batch;
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::mvcc::range::KeyRange;
 
 /// The keys that a watch wants. Unlike elsewhere, an empty key is the first of all keys.
@@ -19,7 +19,7 @@ pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
 }
 
 fn is_left_out(event: &Event) -> bool {
-    fault::makes(Mistake::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
+    fault::makes(InjectedBug::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
 }
 
 /// What a watch wants, and how far it has come. Watches of which this is the same read the same.
@@ -64,13 +64,13 @@ impl Position {
 
     /// Goes on to the revision for which it was woken: there was nothing for it before.
     pub fn wake_at(&mut self, revision: i64) {
-        self.next = self.next.max(revision + i64::from(fault::makes(Mistake::LateWaking) && revision % 7 == 0));
+        self.next = self.next.max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
     }
 
     /// Goes on behind a batch that was read for it as far as `current`; returns the events that it wants of it.
     pub fn advance(&mut self, mut batch: Batch, current: i64) -> Vec<Event> {
         batch.events.retain(|event| !is_left_out(event));
-        if fault::makes(Mistake::RepeatedEvent) && batch.next % 7 == 0 {
+        if fault::makes(InjectedBug::RepeatedEvent) && batch.next % 7 == 0 {
             batch.events.extend(batch.events.last().cloned());
         }
         self.next = batch.next;

@@ -1,7 +1,7 @@
-//! Intervals of keys, each with a value, found by a key that they contain. Pure.
+//! A map from key ranges to values, queried by a key that the ranges contain. No I/O.
 //!
-//! An interval lies under its stem: what all of its keys begin with. Nearly all that is watched is one key or all keys with a prefix,
-//! and these are their own stems; so a search goes through the stems that a key begins with, and meets hardly any interval in vain.
+//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on one key or on a prefix, and
+//! these are their own stems. A lookup visits the stems that are prefixes of the key, and finds few ranges that do not match.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

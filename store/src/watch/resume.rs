@@ -1,29 +1,33 @@
-//! Where a watch goes on that is not ahead, and what a compaction takes from it. Pure: whoever has the history reads, and asks here
-//! before and after.
+//! Decides where a watch that is behind continues, and what a compaction removes from it. No I/O: the owner of the history does
+//! the read, and calls this module before and after.
 //!
-//! | the watch | its revision is | compacted | else |
+//! | watch | its revision is | if compacted | otherwise |
 //! |---|---|---|---|
-//! | follows | in memory | hears all | hears all |
-//! | reads history | in memory | ends | hears all but what was before the compaction |
-//! | either | on disk | ends, also if that came while it read | hears all but what was before the compaction |
+//! | live | in memory | receives everything | receives everything |
+//! | catching up | in memory | ends | receives everything except pre-compaction values |
+//! | either | on disk | ends, even if compacted during the read | receives everything except pre-compaction values |
 //!
-//! The compacted revision is behind a lock, so it comes as a function where a watch that keeps up has no need of it.
+//! The compacted revision is behind a lock, so it is passed as a function wherever a live watch does not need it.
 
 use kontiki_proto::mvccpb::Event;
 
 use super::{Batch, Lost};
 use crate::error::Error;
 
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::ResumeMode as Way;
+
 /// How a watch goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ResumeMode {
     /// It keeps up: as with etcd, a compaction takes nothing from it.
     Live,
     /// It began in the past, and has not caught up yet.
     History,
 }
 
-impl Way {
+impl ResumeMode {
     /// Of a watch that wants revision `from` next.
     ///
     /// # Errors

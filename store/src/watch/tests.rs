@@ -1,4 +1,4 @@
-//! Where a watch goes on: case by case, and in any order of writes, compactions and reads.
+//! Tests of where a watch continues: individual cases and arbitrary orders of writes, compactions and reads.
 
 use std::ops::RangeInclusive;
 
@@ -6,7 +6,7 @@ use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
 use kontiki_proto::mvccpb::{KeyValue, event::EventType};
 use proptest::prelude::*;
 
-use super::resume::{Way, through_disk};
+use super::resume::{ResumeMode, through_disk};
 use super::*;
 
 /// One event a revision; every third is a removal.
@@ -68,7 +68,7 @@ fn a_watch_goes_past_what_it_does_not_want() {
 fn a_compaction_ends_a_watch_that_is_before_it_unless_that_follows_in_memory() {
     let (all, oldest, ended) = (Ok(vec![(4, true), (5, true)]), Ok(vec![(4, false), (5, true)]), Err(Lost::Compacted(5)));
     for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
-        let memory = |follows| Way::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
+        let memory = |follows| ResumeMode::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
         let disk = through_disk(4, Ok(batch(4..=5)), compacted, |error| error);
         let heard = [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
         assert_eq!(heard.each_ref(), [live, others, others], "compacted at {compacted}");
@@ -78,7 +78,7 @@ fn a_compaction_ends_a_watch_that_is_before_it_unless_that_follows_in_memory() {
 #[test]
 fn a_watch_that_keeps_up_does_not_ask_what_is_compacted() {
     let asked = || -> i64 { panic!("that takes a lock") };
-    assert_eq!(Way::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
+    assert_eq!(ResumeMode::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
 }
 
 #[test]
@@ -122,7 +122,7 @@ proptest! {
                 continue;
             }
             let (from, is_in_memory) = (position.next, position.next > current - kept);
-            let (to, way) = (current.min(from + room - 1), Way::of(from, position.follows(), || compacted));
+            let (to, way) = (current.min(from + room - 1), ResumeMode::of(from, position.follows(), || compacted));
             compacted = compacted.max(compaction.map_or(0, |behind| current - behind));
             let read = way.and_then(|way| {
                 if is_in_memory {

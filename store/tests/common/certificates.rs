@@ -1,4 +1,4 @@
-//! Certificates for members in this process: an authority of their own, and one identity for all of them.
+//! Certificates for in-process members: a test CA and one identity that all members share.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The system's allocator, and a count of the bytes that Rust's code has of it. RocksDB's are not among them.
+//! Wraps the system allocator to count the bytes that Rust code has allocated. RocksDB's allocations are not counted.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};

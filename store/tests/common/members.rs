@@ -1,4 +1,4 @@
-//! Members in this process that speak to each other, and to clients, over mutual TLS on loopback.
+//! In-process members that use mutual TLS on loopback, for both peers and clients.
 
 use std::net::SocketAddr;
 use std::time::Duration;

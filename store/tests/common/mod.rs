@@ -1,4 +1,4 @@
-//! What the tests of whole members share.
+//! Helpers shared by the tests that run whole members.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Deref;

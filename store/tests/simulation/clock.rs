@@ -1,9 +1,9 @@
-//! The machine's clock, as the world's thread reads it: the world's time.
+//! Replaces the system clock with simulated time on the simulation thread.
 //!
-//! Production code asks tokio for the time, which the simulation moves. Libraries below it ask the
-//! kernel (h2 forgets a stream that was reset after a while), and would bring the machine's own pace
-//! into a run. The C library's function is ours here, as `getrandom` is: on the thread on which the
-//! members run it tells the world's milliseconds, on all others (RocksDB's) what the kernel says.
+//! Production code gets the time from tokio, whose clock the simulation controls. Lower-level libraries get it from the kernel
+//! (h2 expires reset streams after a while) and would make a run depend on the machine's speed. This module overrides the C
+//! library's function, as `entropy` does for `getrandom`: it returns simulated milliseconds on the thread that runs the members,
+//! and the kernel's time on all other threads (RocksDB's).
 #![allow(unsafe_code)]
 
 use std::cell::Cell;

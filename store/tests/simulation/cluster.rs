@@ -1,4 +1,4 @@
-//! A cluster that a trial drives step by step: nothing happens to it by chance.
+//! A cluster that a trial drives step by step, without random faults.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -99,7 +99,7 @@ impl Cluster {
 
     /// The way to a member that runs.
     pub fn handle(&self, number: usize) -> Result<Handle, String> {
-        self.members[number].handle().ok_or_else(|| format!("member {number} does not run"))
+        self.members[number].handle().ok_or_else(|| format!("member {number} is not running"))
     }
 
     /// Lets time pass until a member has answered.

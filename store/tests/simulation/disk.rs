@@ -1,4 +1,4 @@
-//! The disk under a member's log: it takes its time, and a power cut takes what was not synced.
+//! The simulated disk under a member's log: it has latency, and a power failure loses unsynced writes.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;

@@ -1,9 +1,8 @@
-//! Randomness from the seed alone.
+//! Derives all randomness from the seed.
 //!
-//! Everything in a process that asks the kernel for random bytes (hash maps, `rand`, tokio's choice
-//! between branches that are ready) asks the C library's `getrandom`. Here that function is ours, so
-//! production code needs no seam for it. Each thread has a stream of its own: RocksDB's threads may
-//! take from theirs whenever they like.
+//! Everything that gets random bytes from the kernel (hash maps, `rand`, tokio's choice among ready branches) calls the C
+//! library's `getrandom`. This module overrides that function, so production code needs no hook. Each thread has its own stream,
+//! so RocksDB's threads can draw from theirs at any time.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;

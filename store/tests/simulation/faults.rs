@@ -1,4 +1,4 @@
-//! What breaks, and when: data that follows from the seed.
+//! The fault schedule: which faults occur and when, derived from the seed.
 
 use rand::Rng;
 use rand::rngs::StdRng;

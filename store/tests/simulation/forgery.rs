@@ -1,7 +1,7 @@
-//! A network that does what none may: it reads what members say to each other, and hands on something else.
+//! A network that tampers with peer traffic, which no real network may do: it reads messages and delivers different ones.
 //!
-//! It knows their own connections as one who listens would: the caller says who it is and what it wants, then come messages,
-//! each with its length before it. Members write whole messages only, so that nothing has to be put together here.
+//! It parses the framed peer protocol as an eavesdropper would: the dialer's identity and purpose, then length-prefixed messages.
+//! Members only write whole messages, so no reassembly is needed.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! What no seed draws, because it takes too long: leases while disks stall for ten seconds, while the time of day jumps, and from
-//! one leader to the next after their time was noted. Nothing else breaks meanwhile.
+//! Lease scenarios that take too long for the seeded runs: ten-second disk stalls, wall-clock jumps, and a leader change after a
+//! lease checkpoint. No other faults are injected.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -26,9 +26,9 @@ const TRIALS: [(&str, Trial); 7] = [
     ("a follower's disk stalls", a_follower_whose_disk_stalls_starts_no_election_and_renews_leases),
     ("all disks stall", leader_and_leases_outlast_a_stall_of_all_disks),
     ("a lone member's disk stalls", a_lone_member_whose_disk_stalls_renews_leases),
-    ("the leader is deposed within a renewal", a_renewal_that_a_deposed_leader_answers_is_known_to_the_next),
-    ("the time of day jumps", the_time_of_day_means_nothing_to_leases),
-    ("another member leads", the_next_leader_goes_on_with_the_time_that_was_noted),
+    ("the leader is deposed during a renewal", a_renewal_that_a_deposed_leader_answers_is_known_to_the_next),
+    ("the wall clock jumps", the_time_of_day_means_nothing_to_leases),
+    ("the leader changes", the_next_leader_goes_on_with_the_time_that_was_noted),
 ];
 
 /// Runs them all.

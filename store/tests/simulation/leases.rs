@@ -1,4 +1,4 @@
-//! A client that holds leases: grants one, binds a key to it, renews it for a while, lets it end.
+//! A lease client: grants a lease, attaches a key, renews it for a while and lets it expire.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,27 +1,27 @@
-//! Whole clusters of the production code under faults, with time, network and disk from one seed.
+//! Deterministic simulation: runs whole clusters of the production code under faults, with time, network and disk from one seed.
 //!
-//! `simulation --seeds N` runs seeds 1 to N, each in a process of its own, the first twenty twice;
-//! `simulation --seed K` runs one, and `--trace` prints everything that happened in it;
-//! `simulation --leases` tries leases under long stalls, jumps of the time of day and a change of leader;
-//! `simulation --members` tries what members do when they purge in a stall, stand still, are cut off, or have many writers;
-//! `simulation --known` sets up the situations in which openraft and etcd went wrong;
-//! `simulation --mutations` makes mistakes on purpose, and each must be found.
+//! - `simulation --seeds N` runs seeds 1 to N, each in its own process, and the first twenty twice.
+//! - `simulation --seed K` runs one seed; `--trace` prints all of its events.
+//! - `simulation --leases` tests leases under long stalls, wall-clock jumps and a leader change.
+//! - `simulation --members` tests members that purge during a stall, are paused, are partitioned or have many writers.
+//! - `simulation --known` reproduces the situations in which openraft and etcd had bugs.
+//! - `simulation --mutations` injects bugs, each of which must be detected.
 
+mod checker_tests;
 mod clock;
 mod cluster;
 mod disk;
 mod entropy;
 mod faults;
 mod forgery;
+mod historical_reads;
 mod known;
 mod lease_trials;
 mod leases;
-mod made_up;
 mod member;
 mod member_trials;
 mod mutations;
 mod network;
-mod past;
 mod reconfiguration;
 mod runner;
 mod trial;

@@ -1,7 +1,7 @@
-//! One member: the production code on a runtime of its own, whose clock the world moves.
+//! A simulated member: the production code on its own runtime, whose clock the simulation advances.
 //!
-//! The runtime has one thread, which is the world's, and time that stands still between two steps. To
-//! drop it is a power cut: every task of the member ends where it is.
+//! The runtime runs on the simulation's single thread, and time is frozen between steps. Dropping the runtime simulates a power
+//! failure: every task of the member stops where it is.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ use kontiki_judge::wire::message;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
 use kontiki_store::tls::Connection;
-use kontiki_store::{Handle, Options, Service, Surroundings};
+use kontiki_store::{Environment, Handle, Options, Service};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::check::watch::{ONE_KEY, Watched};
 use crate::disk::Disk;
 use crate::history::Key;
-use crate::network::{Network, Way, host};
+use crate::network::{Dialer, Network, host};
 use crate::trace::Trace;
 
 /// What outlives a member's runs.
@@ -131,8 +131,8 @@ impl Member {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build()?;
         let number = self.number;
         let peers: mpsc::Receiver<std::io::Result<Connection>> = network.join(number);
-        let dial = Arc::new(Way { network: network.clone(), member: number });
-        let surroundings = Surroundings { log: self.disk.clone(), dial, peers };
+        let dial = Arc::new(Dialer { network: network.clone(), member: number });
+        let surroundings = Environment { log: self.disk.clone(), dial, peers };
         let handle = Arc::new(Mutex::new(None));
         let refused = Arc::new(Mutex::new(None));
         let (slot, refusal, watched, parked) = (handle.clone(), refused.clone(), self.watched.clone(), self.parked.clone());

@@ -1,5 +1,5 @@
-//! One thing each that a member does, with nothing else broken meanwhile: it purges its log while its disk stalls, stands still,
-//! is cut off, has many writers, compacts by itself.
+//! Trials of one member behaviour each, without other faults: purging the log during a disk stall, being paused, being
+//! partitioned, serving many writers, and automatic compaction.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,12 +22,12 @@ const STALL_MS: u64 = 10_000;
 
 const TRIALS: [(&str, Trial); 7] = [
     ("the leader purges while its disk stalls", a_leader_that_purges_while_its_disk_stalls_keeps_its_office),
-    ("the power goes before a purge is on the disk", a_member_whose_purges_were_lost_comes_back_with_everything),
-    ("a lone member stands still", a_member_that_stood_still_ends_no_lease_that_is_held),
+    ("the power fails before a purge is synced", a_member_whose_purges_were_lost_comes_back_with_everything),
+    ("a single member is paused", a_member_that_stood_still_ends_no_lease_that_is_held),
     ("a follower returns", a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off),
-    ("the leader is cut off", a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown),
-    ("many write", proposals_that_wait_share_syncs),
-    ("history goes by revisions", a_member_compacts_all_but_so_many_revisions),
+    ("the leader is partitioned", a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown),
+    ("many concurrent writers", proposals_that_wait_share_syncs),
+    ("automatic compaction by revision", a_member_compacts_all_but_so_many_revisions),
 ];
 
 /// Runs them all.

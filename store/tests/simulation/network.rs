@@ -1,7 +1,7 @@
-//! The network: streams between members that carry bytes after a while, or never.
+//! The simulated network: streams between members that deliver bytes after a delay, or never.
 //!
-//! A stream keeps its order, as TCP does; different streams overtake each other. A link that is cut
-//! in one direction keeps bytes until it is whole again, without a word to either side.
+//! Each stream preserves order, as TCP does; different streams can overtake each other. A link that is cut in one direction holds
+//! its bytes until it is restored, without notifying either side.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{Error as IoError, ErrorKind};
@@ -164,7 +164,7 @@ impl Network {
 }
 
 /// The network as one member sees it.
-pub struct Way {
+pub struct Dialer {
     /// The network.
     pub network: Arc<Network>,
     /// The member.
@@ -176,7 +176,7 @@ pub fn host(member: usize) -> String {
     format!("member-{member}")
 }
 
-impl Dial for Way {
+impl Dial for Dialer {
     fn dial(&self, host: String, _port: u16) -> Dialing {
         let (network, from) = (self.network.clone(), self.member);
         Box::pin(async move {

@@ -1,4 +1,4 @@
-//! A member more and a member less, whatever else happens: an operator who asks again until it is done.
+//! A simulated operator who adds one member and removes one during any faults, retrying until each change succeeds.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ const PAUSE_MS: u64 = 100;
 
 /// One change of the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum MemberChange {
     /// A member joins.
     Add(usize),
     /// A member leaves for good.
     Remove(usize),
 }
 
-impl Wish {
+impl MemberChange {
     fn member(self) -> usize {
         match self {
             Self::Add(member) | Self::Remove(member) => member,
@@ -38,7 +38,7 @@ impl Wish {
 #[derive(Default)]
 pub struct Operator {
     /// What is left to do.
-    pub wishes: Vec<Wish>,
+    pub wishes: Vec<MemberChange>,
     /// What the member that was asked said: whether it is done.
     said: Arc<Mutex<Option<bool>>>,
     asked_ms: Option<u64>,
@@ -46,9 +46,9 @@ pub struct Operator {
 
 impl Operator {
     /// Goes on; returns what has been done just now.
-    pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<Wish> {
+    pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<MemberChange> {
         let wish = *self.wishes.first()?;
-        if matches!(wish, Wish::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
+        if matches!(wish, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
             // Who joins counts the members that it was told of, and must be there first.
             return None;
         }
@@ -75,7 +75,7 @@ impl Operator {
         let (member, handle) = (able[chosen], able[chosen].handle()?);
         self.asked_ms = Some(now);
         self.said = Arc::default();
-        trace.note(format_args!("member {} is asked: {wish:?}", member.number));
+        trace.note(format_args!("member {} receives: {wish:?}", member.number));
         let (said, trace) = (self.said.clone(), trace.clone());
         member.spawn(async move {
             let done = ask(&handle, wish, now, &trace).await;
@@ -86,13 +86,13 @@ impl Operator {
 }
 
 /// Asks one member; whether the wish is true.
-async fn ask(handle: &Handle, wish: Wish, now_ms: u64, trace: &Trace) -> bool {
+async fn ask(handle: &Handle, wish: MemberChange, now_ms: u64, trace: &Trace) -> bool {
     let url = format!("http://{}:1", host(wish.member()));
     let found = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
     let result = match (wish, found) {
-        (Wish::Add(_), Some(_)) | (Wish::Remove(_), None) => return true,
-        (Wish::Add(_), None) => handle.member_add(vec![url], false, now_ms.into()).await.map(drop),
-        (Wish::Remove(_), Some(member)) => handle.member_change(Change::Remove(member.id)).await,
+        (MemberChange::Add(_), Some(_)) | (MemberChange::Remove(_), None) => return true,
+        (MemberChange::Add(_), None) => handle.member_add(vec![url], false, now_ms.into()).await.map(drop),
+        (MemberChange::Remove(_), Some(member)) => handle.member_change(Change::Remove(member.id)).await,
     };
     if let Err(error) = &result {
         trace.note(format_args!("not done: {wish:?}: {error}"));

@@ -1,5 +1,5 @@
-//! Runs seeds: one in this process, or many, each in a process of its own. Counters and threads that
-//! live as long as a process would otherwise tell one run of another.
+//! Runs one seed in this process, or many seeds in one process each. Process-wide counters and threads would otherwise leak state
+//! from one run into the next.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Output};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::mutations::{MUTATIONS, Mutation};
-use crate::{entropy, made_up, world};
+use crate::{checker_tests, entropy, world};
 
 /// Seeds that are run twice, to see that the second run is the first.
 const TWICE: u64 = 20;
@@ -39,7 +39,7 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
     if with_trace {
         print!("{}", report.trace);
     }
-    let panicked = PANICKED.load(Ordering::SeqCst).then(|| "panic: a member's code gave up".to_owned());
+    let panicked = PANICKED.load(Ordering::SeqCst).then(|| "panic: a member panicked".to_owned());
     let error = match report.error {
         // A member that panics stands still, which is why there is no agreement.
         Some(silence) if silence.starts_with("agreement") => panicked.or(Some(silence)),
@@ -70,7 +70,7 @@ pub fn many(seeds: u64) -> ExitCode {
     let failed: Mutex<Vec<u64>> = Mutex::default();
     side_by_side(seeds, |seed| {
         if let Err(said) = run(seed) {
-            println!("{said}\nagain, with all that happened: make simulate SEED={seed}\n");
+            println!("{said}\nto replay with a trace: make simulate SEED={seed}\n");
             failed.lock().push(seed);
         }
     });
@@ -81,7 +81,7 @@ pub fn many(seeds: u64) -> ExitCode {
 
 /// Makes each mistake in one seed after the other until the right check finds it.
 pub fn mutations() -> ExitCode {
-    made_up::all();
+    checker_tests::all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
     side_by_side(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
         let Some(mutation) = usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place)) else { return };

@@ -1,4 +1,4 @@
-//! Trials: each sets one situation up, where seeds draw theirs.
+//! Trials: each sets up one specific situation, whereas seeded runs generate theirs at random.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! What clients do. Each is a task on its member's runtime and dies with it; what it asked stays in
-//! the history, unanswered.
+//! The client workload. Each client is a task on its member's runtime and dies with it; its pending request stays in the history
+//! without a response.
 
 use std::sync::Arc;
 use std::time::Duration;

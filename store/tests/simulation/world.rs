@@ -1,4 +1,4 @@
-//! A whole cluster and everything around it, moved on millisecond by millisecond.
+//! The simulated world: a whole cluster and its environment, advanced one millisecond at a time.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,13 +18,13 @@ use crate::clock;
 use crate::disk::{Disk, Speed};
 use crate::entropy::{generator, mix};
 use crate::faults::{self, Fault, Schedule};
+use crate::historical_reads;
 use crate::history::History;
 use crate::leases::{self, Leases};
 use crate::member::Member;
-use crate::mutations::Made;
+use crate::mutations::Injection;
 use crate::network::{Latency, Network, host};
-use crate::past;
-use crate::reconfiguration::{Operator, Wish, knows_of_removal};
+use crate::reconfiguration::{MemberChange, Operator, knows_of_removal};
 use crate::trace::Trace;
 use crate::workload;
 
@@ -120,13 +120,13 @@ pub struct Report {
 }
 
 /// Runs a seed, with files below a folder.
-pub fn run(seed: u64, mistake: Option<Made>, root: &Path) -> Report {
+pub fn run(seed: u64, mistake: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
     match mistake {
-        Some(Made::Store(mistake)) => kontiki_store::fault::make(mistake),
-        Some(Made::LyingDisks) => world.members.iter().for_each(|member| member.disk.lies.store(true, Ordering::SeqCst)),
-        Some(Made::Network(forgery)) => world.network.forge(forgery),
-        Some(Made::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
+        Some(Injection::Store(mistake)) => kontiki_store::fault::make(mistake),
+        Some(Injection::LyingDisks) => world.members.iter().for_each(|member| member.disk.lies.store(true, Ordering::SeqCst)),
+        Some(Injection::Network(forgery)) => world.network.forge(forgery),
+        Some(Injection::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
         None => {}
     }
     let error = world.live().err();
@@ -246,7 +246,7 @@ impl World {
         if !self.plan.grows {
             return Ok(());
         }
-        if let Some(Wish::Add(member)) = self.operator.step(self.seed, &self.members, &self.trace) {
+        if let Some(MemberChange::Add(member)) = self.operator.step(self.seed, &self.members, &self.trace) {
             self.members[member].belongs = true;
             self.start(member)?;
         }
@@ -275,8 +275,8 @@ impl World {
             Fault::Resume(member) => self.members[member].paused = false,
             Fault::Stall(member, time) => *self.members[member].disk.stall_ms.lock() = time,
             Fault::Drift(member, speed) => self.members[member].speed = speed,
-            Fault::Add(member) => self.operator.wishes.push(Wish::Add(member)),
-            Fault::Remove(member) => self.operator.wishes.push(Wish::Remove(member)),
+            Fault::Add(member) => self.operator.wishes.push(MemberChange::Add(member)),
+            Fault::Remove(member) => self.operator.wishes.push(MemberChange::Remove(member)),
             Fault::Flip(member, number) => {
                 self.members[member].damaged = true;
                 self.members[member].disk.flip(number);
@@ -320,7 +320,7 @@ impl World {
         if let Some((number, refused)) = refused {
             return Err(format!("start: member {number} does not start: {refused}"));
         }
-        Err(format!("agreement: {AGREE_MS} ms after everything was whole again, the members have not agreed"))
+        Err(format!("agreement: {AGREE_MS} ms after all faults were healed, the members have not converged"))
     }
 
     fn check(&mut self, revision: i64) -> Result<(), String> {
@@ -394,10 +394,10 @@ impl Clients {
             let client = leases::client(name, handle.clone(), history, leases, trace, random(1 << 32));
             tokio::spawn(until(self.closed.clone(), client));
         }
-        let reader = past::reader(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 33));
+        let reader = historical_reads::reader(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 33));
         tokio::spawn(until(self.closed.clone(), reader));
         if self.compacts {
-            let compactor = past::compactor(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 34));
+            let compactor = historical_reads::compactor(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 34));
             tokio::spawn(until(self.closed.clone(), compactor));
         }
     }

@@ -1,4 +1,4 @@
-//! In the end all members hold the same.
+//! Convergence check: at the end of a run all members hold the same data.
 
 use kontiki_proto::etcdserverpb as pb;
 

@@ -1,5 +1,5 @@
-//! No lease ends before its time: not before it was last renewed plus its seconds. Measured by the
-//! clock of the world, so that only worlds in which all clocks run alike can be judged.
+//! Lease check: no lease expires before its last renewal plus its TTL. Time is measured on the run's global clock, so the check
+//! is only valid for runs in which all clocks advance at the same rate.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<(), S
             let Some(lease) = leases.get(&event.key).filter(|lease| !lease.revoked) else { continue };
             if message.at_ms < lease.renewed_ms + lease.ttl_ms {
                 let early = lease.renewed_ms + lease.ttl_ms - message.at_ms;
-                return Err(format!("lease: key {} went {early} ms early, at {} ms: {lease:?}", event.key, message.at_ms));
+                return Err(format!("lease: key {} expired {early} ms early, at {} ms: {lease:?}", event.key, message.at_ms));
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Is there one order of all requests, each somewhere between its question and its answer, in which
-//! a single copy of the store gives exactly these answers? Wing and Gong's search, with Lowe's memory
-//! of what was tried. Every answer carries the store's revision, so that there is rarely more than
-//! one way to go on; and a revision that nobody wrote, or that is skipped, fits into no order.
+//! Linearizability check: searches for a total order of all requests, each placed between its invocation and its response, in
+//! which a single copy of the store returns exactly the observed responses.
+//!
+//! This is Wing and Gong's search with Lowe's memoization. Every response carries the store's revision, so the search rarely
+//! branches, and a revision that no request wrote, or that is skipped, fits no order.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -149,7 +150,7 @@ impl<'a> Search<'a> {
     fn explain(&self, stuck: &Point) -> String {
         let left = self.answered.iter().enumerate().skip(stuck.first).filter(|(number, _)| !stuck.early.contains(number));
         let next: Vec<String> = left.take(4).map(|(_, (operation, ..))| format!("  {operation:?}\n")).collect();
-        format!("no order explains the answers: after {:?} none of these fits:\n{}", stuck.model, next.concat())
+        format!("no order explains the responses: after {:?} none of these fits:\n{}", stuck.model, next.concat())
     }
 }
 

@@ -1,5 +1,5 @@
-//! What must hold, whatever the workload did and whatever broke. In comes what was observed; out
-//! comes a sentence about what is wrong. Nothing here knows of members, disks or networks.
+//! Checks of the guarantees that must hold under any workload and any fault. Each takes observations and returns a description
+//! of the violation. The checks do not depend on members, disks or networks.
 
 pub mod copies;
 pub mod leases;

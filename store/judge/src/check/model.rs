@@ -1,4 +1,4 @@
-//! The store as a user imagines it: one copy, one request after the other.
+//! The sequential specification of the store: a single copy that executes one request at a time.
 
 use std::collections::BTreeMap;
 

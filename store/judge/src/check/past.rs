@@ -1,4 +1,4 @@
-//! Reads of the past tell what was true then, and only what was compacted is refused.
+//! Historical read check: a read at an earlier revision returns that revision's state, and only compacted revisions are rejected.
 
 use std::collections::BTreeMap;
 
@@ -29,12 +29,15 @@ pub fn check(past: &Past, states: &States) -> Result<(), String> {
         let revision = look.revision;
         match &look.found {
             None if revision >= past.compacted => {
-                return Err(format!("past: revision {revision} was refused, compacted is nothing from {} on", past.compacted));
+                return Err(format!(
+                    "past: revision {revision} was rejected, but revisions from {} on are not compacted",
+                    past.compacted
+                ));
             }
             None => {}
             Some(found) => match states.get(&revision) {
                 Some(Some(state)) if state != found => {
-                    return Err(format!("past: a read at revision {revision} found {found:?} where there was {state:?}"));
+                    return Err(format!("past: a read at revision {revision} returned {found:?}, expected {state:?}"));
                 }
                 _ => {}
             },

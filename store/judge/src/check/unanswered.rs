@@ -1,8 +1,8 @@
-//! What became of requests that nobody answered, told by what watchers heard.
+//! Resolves indeterminate requests (those without a response) from the events that watchers received.
 //!
-//! They are the only choices that the search for an order has, and with hundreds of them it may never end. Here each gets the
-//! answer that it must have had, or is left out; the search then goes one way, in steps as many as the requests.
-//! Watchers only make the proposal: an order that is found with it is an order of the history as it was.
+//! These requests are the only branch points of the linearizability search, and with hundreds of them it may never finish. Each
+//! is given the response it must have had, or is dropped; the search then follows one path, with one step per request.
+//! The watch events only suggest the resolution: any order found with it is a valid order of the original history.
 
 use std::collections::BTreeMap;
 
@@ -26,13 +26,13 @@ pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, St
             (tried == wanted).then_some(answer)
         };
         if let Some(writer) = writers.get(revision) {
-            fits(writer).ok_or_else(|| format!("watchers heard {events:?} where there was {writer:?}"))?;
+            fits(writer).ok_or_else(|| format!("watchers received {events:?}, which does not match {writer:?}"))?;
             last_begin = last_begin.max(writer.begin);
         } else {
             // Values are written once, so that only removals can be taken for each other: of these the earliest will do.
             let mut free = open.iter().enumerate().filter(|(_, operation)| may_have_made(operation, events, &puts));
             let found = free.find_map(|(place, operation)| Some((place, fits(operation)?)));
-            let (place, answer) = found.ok_or_else(|| format!("watchers heard {events:?}, which nobody asked for"))?;
+            let (place, answer) = found.ok_or_else(|| format!("watchers received {events:?}, which no request caused"))?;
             let Operation { call, begin, .. } = open.remove(place);
             // It comes after the writers of earlier revisions anyway; so the search does not carry it along until then.
             settled.push(Operation { call, begin: begin.max(last_begin), end: Some((u64::MAX, answer)) });

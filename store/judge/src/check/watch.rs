@@ -1,5 +1,4 @@
-//! etcd's guarantees for watches: ordered, unique, atomic, reliable, resumable, bookmarkable, and the
-//! right previous values.
+//! Checks etcd's watch guarantees: ordered, unique, atomic, reliable, resumable and bookmarkable, with correct previous values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -76,27 +75,27 @@ pub fn check(watched: &Watched) -> Result<Told, String> {
     for message in &watched.messages {
         if message.compacted {
             if message.revision <= told {
-                return wrong("was refused what was not compacted", told + 1);
+                return wrong("was denied history that was not compacted", told + 1);
             }
             result.lost.push(told + 1..=message.revision);
             last = last.max(message.revision);
         }
         for event in &message.events {
             if event.revision <= told {
-                return wrong("was told of something that a bookmark or message before it covered", event.revision);
+                return wrong("received an event that an earlier bookmark or message covered", event.revision);
             }
             if event.revision < last {
-                return wrong("was told out of order", event.revision);
+                return wrong("received an event out of order", event.revision);
             }
             last = event.revision;
             let same: &mut Vec<Event> = result.events.entry(event.revision).or_default();
             if same.iter().any(|known| known.key == event.key) {
-                return wrong("was told twice", event.revision);
+                return wrong("received an event twice", event.revision);
             }
             same.push(event.clone());
         }
         if message.revision < last {
-            return wrong("got a message that speaks for less than it holds", message.revision);
+            return wrong("received a message whose revision is lower than that of its events", message.revision);
         }
         told = told.max(message.revision);
     }
@@ -134,13 +133,13 @@ pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i
             None if told.has_lost(*revision) => {}
             None => return Err(format!("watch: {} missed revision {revision}: {events:?}", watched.name)),
             Some(known) if !agree(known, events, compacted) => {
-                return Err(format!("watch: {} was told of {known:?} where there is {events:?}", watched.name));
+                return Err(format!("watch: {} received {known:?}, expected {events:?}", watched.name));
             }
             Some(_) => {}
         }
     }
     match told.events.keys().find(|revision| !truth.contains_key(revision)) {
-        Some(revision) => Err(format!("watch: {} was told of revision {revision}, which nobody else knows", watched.name)),
+        Some(revision) => Err(format!("watch: {} received revision {revision}, which no other watcher received", watched.name)),
         None => Ok(()),
     }
 }
@@ -153,10 +152,7 @@ pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
         let wanted: Vec<_> = events.iter().filter(|event| event.key == ONE_KEY).map(|event| (event.key, event.entry)).collect();
         let heard: Vec<_> = told.events.get(revision).into_iter().flatten().map(|event| (event.key, event.entry)).collect();
         if heard != wanted {
-            return Err(format!(
-                "watch: {} was told of {heard:?} at revision {revision}, where there is {wanted:?}",
-                watched.name
-            ));
+            return Err(format!("watch: {} received {heard:?} at revision {revision}, expected {wanted:?}", watched.name));
         }
     }
     Ok(())

@@ -1,9 +1,10 @@
-//! bbolt's file format, as far as a snapshot of etcd needs it.
+//! The subset of bbolt's file format that etcd snapshots need.
 //!
-//! A file is pages of one size: two that describe it, and trees of branch and leaf pages, one for each bucket, whose roots are the
-//! leaves of one more. [`Writer`] makes such a file in one go from sorted input, so that it needs no general tree; [`Reader`]
-//! goes through a bucket in order and trusts nothing that it finds. Both need memory for a few pages, however long the file is.
-//! Invariant: whatever is in a file, the reader comes to an end, with an error where the pages are no trees.
+//! A file consists of fixed-size pages: two meta pages and one tree of branch and leaf pages per bucket. The roots of those trees
+//! are stored in the leaves of one more tree. [`Writer`] builds a file in one pass from sorted input, so it needs no general
+//! B+tree. [`Reader`] iterates over a bucket in order and treats the file as untrusted. Both use a few pages of memory, whatever
+//! the size of the file.
+//! Invariant: the reader terminates on any input, with an error if the pages do not form trees.
 
 mod page;
 mod read;
@@ -22,7 +23,7 @@ pub enum Error {
     #[error("cannot read or write the database")]
     Io(#[from] std::io::Error),
     /// No page describes a file of this format.
-    #[error("this is no file of etcd's database bbolt")]
+    #[error("not a bbolt database file")]
     Foreign,
     /// A page cannot be what was written.
     #[error("page {page} of the database is damaged: {what}")]

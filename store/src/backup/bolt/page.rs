@@ -1,8 +1,7 @@
-//! Single pages as bytes. Pure.
+//! Encodes and decodes single pages. No I/O.
 //!
-//! A page begins with its number, its kind, how many elements it has, and how many pages follow that belong to it. Then come the
-//! elements, 16 bytes each, and behind them their keys and values. Numbers are little-endian, as on every machine that etcd
-//! is made for.
+//! A page starts with its ID, its type, its element count and the number of overflow pages that follow it. The elements come
+//! next, 16 bytes each, followed by their keys and values. Integers are little-endian, as on every machine that etcd targets.
 
 use std::ops::Range;
 
@@ -139,7 +138,7 @@ pub enum Node<'a> {
 
 /// Reads a page of a tree with all that belongs to it; an error says what is wrong.
 pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
-    const SHORT: &str = "it ends too early";
+    const SHORT: &str = "it is truncated";
     let (kind, count) = (u16_at(page, 8).ok_or(SHORT)?, usize::from(u16_at(page, 10).ok_or(SHORT)?));
     // Where the next key may begin: bbolt lays them one behind the other, and so the same bytes cannot be read twice.
     let mut from = HEAD + count * ELEMENT;
@@ -152,7 +151,7 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
         from = end;
         found
     };
-    const MISPLACED: &str = "a key lies where none can be";
+    const MISPLACED: &str = "a key has an invalid offset";
     let elements = (0..count).map(|index| HEAD + index * ELEMENT);
     if kind == Kind::Branch as u16 {
         let child = |element| {
@@ -168,7 +167,7 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
         };
         return elements.map(entry).collect::<Option<_>>().map(Node::Leaf).ok_or(MISPLACED);
     }
-    Err("it is neither branch nor leaf")
+    Err("it is neither a branch nor a leaf page")
 }
 
 /// A page of a tree in the making.

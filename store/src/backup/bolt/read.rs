@@ -1,4 +1,4 @@
-//! Reads a file of which nothing is believed.
+//! Reads an untrusted bbolt file.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -52,7 +52,7 @@ impl Reader {
         let length = file.metadata()?.len();
         match meta.pages.checked_mul(meta.page_bytes.into()) {
             Some(bytes) if bytes <= length => Ok(Self { file, meta }),
-            _ => Err(Error::Damaged { page: 0, what: "the file is shorter than it says" }),
+            _ => Err(Error::Damaged { page: 0, what: "the file is shorter than its meta page declares" }),
         }
     }
 
@@ -69,7 +69,7 @@ impl Reader {
         let damaged = |what| Error::Damaged { page: root, what };
         self.walk(&Root::Page(root), |entry| {
             let page = page::u64_at(entry.value, 0).filter(|_| entry.is_bucket && buckets.len() < BUCKETS_MAX);
-            let page = page.ok_or_else(|| damaged("a bucket is none"))?;
+            let page = page.ok_or_else(|| damaged("invalid bucket"))?;
             let within = || entry.value.get(16..).unwrap_or_default().to_vec();
             let root = if page == 0 { Root::Within(within()) } else { Root::Page(page) };
             buckets.push(Bucket { name: entry.key.to_vec(), root });
@@ -82,7 +82,7 @@ impl Reader {
     pub fn each<E: From<Error>>(&self, bucket: &Bucket, mut call: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
         self.walk(&bucket.root, |entry| {
             if entry.is_bucket {
-                return Err(Error::Damaged { page: 0, what: "a bucket lies in a bucket" }.into());
+                return Err(Error::Damaged { page: 0, what: "unexpected nested bucket" }.into());
             }
             call(entry.key, entry.value)
         })
@@ -93,7 +93,9 @@ impl Reader {
         match root {
             Root::Page(id) => walk.page(*id, 1),
             Root::Within(page) if walk.node(0, page)?.is_empty() => Ok(()),
-            Root::Within(_) => Err(Error::Damaged { page: self.meta.root, what: "a bucket of one page leads to others" }.into()),
+            Root::Within(_) => {
+                Err(Error::Damaged { page: self.meta.root, what: "an inline bucket references other pages" }.into())
+            }
         }
     }
 
@@ -103,13 +105,13 @@ impl Reader {
         let page_bytes = u64::from(self.meta.page_bytes);
         let is_there = |pages: u64| id > 1 && id.checked_add(pages).is_some_and(|end| end <= self.meta.pages);
         if !is_there(1) {
-            return Err(damaged("it lies outside of the file"));
+            return Err(damaged("it is outside the file"));
         }
         let mut head = [0; HEAD];
         self.file.read_exact_at(&mut head, id * page_bytes)?;
         let pages = 1 + u64::from(page::more(&head).unwrap_or_default());
         if page::u64_at(&head, 0) != Some(id) || !is_there(pages) || pages * page_bytes > NODE_BYTES_MAX {
-            return Err(damaged("its head says something impossible"));
+            return Err(damaged("its header is invalid"));
         }
         let mut page = vec![0; usize::try_from(pages * page_bytes).unwrap_or_default()];
         self.file.read_exact_at(&mut page, id * page_bytes)?;
@@ -136,11 +138,11 @@ impl<C> Walk<'_, C> {
         let page = self.reader.page(id)?;
         let pages = page.len() as u64 / u64::from(self.reader.meta.page_bytes);
         let damaged = |what| Error::Damaged { page: id, what };
-        self.left = self.left.checked_sub(pages).ok_or_else(|| damaged("pages lead in a circle"))?;
+        self.left = self.left.checked_sub(pages).ok_or_else(|| damaged("page references form a cycle"))?;
         let below = self.node(id, &page)?;
         drop(page);
         if level == LEVELS_MAX && !below.is_empty() {
-            return Err(damaged("it lies too deep").into());
+            return Err(damaged("the tree is too deep").into());
         }
         below.into_iter().try_for_each(|below| self.page(below, level + 1))
     }

@@ -1,4 +1,4 @@
-//! Files are read as they were written, and mangled ones come to an end.
+//! Tests that files round-trip and that the reader terminates on corrupt files.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

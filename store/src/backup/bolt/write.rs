@@ -1,4 +1,4 @@
-//! Writes a whole file: buckets in order, their keys in order.
+//! Writes a complete bbolt file from sorted buckets with sorted keys.
 
 use std::io::{self, Seek, SeekFrom, Write};
 

@@ -1,4 +1,4 @@
-//! Counts beside a list of the keys of each revision.
+//! Compares the counts with an explicit list of the keys at each revision.
 
 use std::collections::BTreeSet;
 

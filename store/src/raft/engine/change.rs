@@ -1,4 +1,4 @@
-//! Changes of membership as consensus makes them. Whether one is allowed is for `service::members` to say.
+//! Executes membership changes in Raft. `service::members` decides whether a change is allowed.
 
 use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};

@@ -1,4 +1,4 @@
-//! Appends to one peer, and its answers, in the task of whoever asks: no other one is woken for them.
+//! Streams appends to one peer and reads the responses on the caller's task, so that no other task has to be woken.
 
 use std::io::Error as IoError;
 use std::pin::Pin;
@@ -11,11 +11,15 @@ use kontiki_proto::kontiki::store::v1 as pb;
 use super::{Line, Purpose, call, ended, is_there};
 use crate::raft::network::Network;
 
+// Alias that keeps the earlier public path working.
+#[doc(hidden)]
+pub use self::AppendChannel as Way;
+
 /// The way to a peer while nothing is under way on it: a call for each stream would cost a handshake.
 #[derive(Default)]
-pub struct Way(Option<Line<pb::AppendResponse>>);
+pub struct AppendChannel(Option<Line<pb::AppendResponse>>);
 
-impl Way {
+impl AppendChannel {
     async fn open(&mut self, network: &Network, member: u64, url: &str) -> Result<Line<pb::AppendResponse>, IoError> {
         if let Some(mut open) = self.0.take()
             && is_there(&mut open)
@@ -43,7 +47,7 @@ impl Way {
 
 /// A stream of them under way.
 struct Appends<'s, S> {
-    way: &'s mut Way,
+    way: &'s mut AppendChannel,
     /// Gone once an error has ended it.
     line: Option<Line<pb::AppendResponse>>,
     requests: Fuse<S>,

@@ -1,6 +1,5 @@
-//! Heartbeats to one peer. openraft waits for an answer no longer than until the next one is due; what is under way
-//! meanwhile must outlive that, or a peer that is a little slower would never be heard of: each heartbeat would begin the
-//! same handshake anew.
+//! Heartbeats to one peer. openraft waits for a response only until the next heartbeat is due. Work in flight must outlive that
+//! timeout, or a slightly slower peer would never be reached: every heartbeat would restart the same handshake.
 
 use std::collections::VecDeque;
 use std::io::Error as IoError;

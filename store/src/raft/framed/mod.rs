@@ -1,17 +1,16 @@
-//! The members' own connections, for what is said with every write and every read: messages one behind the other, each with
-//! its length before it.
+//! The peer protocol for the messages that every write and every read needs: a stream of length-prefixed frames.
 //!
-//! Whoever calls says [`BEGIN`], who it is and what it wants; whoever is called answers in the order in which it is asked.
-//! Through HTTP/2 the same took a fifth of a member's processor time, and three more changes of task a write. What is
-//! said now and then is a call of gRPC at the same port: see `server`.
-//! Invariant: no answer is taken for another question's. A connection that was given up in the middle is not used again, or
-//! what is still due on it is counted, as heartbeats do.
+//! The dialing side sends [`BEGIN`], its identity and the purpose of the connection; the accepting side responds in request
+//! order. Over HTTP/2 the same traffic took a fifth of a member's CPU time and three more task switches per write. Infrequent
+//! requests use gRPC on the same port: see `server`.
+//! Invariant: a response is never matched with the wrong request. A connection that was abandoned mid-request is not reused,
+//! unless its outstanding responses are counted, as for heartbeats.
 
 pub mod appends;
 pub mod heartbeats;
-pub mod offers;
-pub mod questions;
+pub mod reverse;
 pub mod serve;
+pub mod unary;
 
 use std::io::{Error as IoError, ErrorKind};
 use std::marker::PhantomData;
@@ -26,6 +25,12 @@ use super::network::Network;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::metrics::peers::PeerCounters;
 use crate::tls::Connection;
+
+// Aliases that keep the earlier public paths working.
+#[doc(hidden)]
+pub use self::reverse as offers;
+#[doc(hidden)]
+pub use self::unary as questions;
 
 /// How such a connection begins: neither HTTP nor TLS does so.
 const BEGIN: [u8; 8] = *b"kontiki\x01";
@@ -115,7 +120,7 @@ impl<I: Message + Default> Decoder for Messages<I> {
     fn decode(&mut self, bytes: &mut BytesMut) -> Result<Option<I>, IoError> {
         let Some(length) = bytes.first_chunk().map(|length| u32::from_be_bytes(*length) as usize) else { return Ok(None) };
         if length > PEER_MESSAGE_BYTES_MAX {
-            return Err(IoError::new(ErrorKind::InvalidData, "a message that is longer than members send"));
+            return Err(IoError::new(ErrorKind::InvalidData, "peer message exceeds the maximum length"));
         }
         let Some(message) = bytes.get(LENGTH_BYTES..LENGTH_BYTES + length) else {
             bytes.reserve((LENGTH_BYTES + length - bytes.len()).min(EXPECTED_BYTES_MAX));
@@ -147,7 +152,7 @@ fn is_there<I: Message + Default>(line: &mut Line<I>) -> bool {
 }
 
 fn ended() -> IoError {
-    IoError::new(ErrorKind::UnexpectedEof, "the peer has ended the connection")
+    IoError::new(ErrorKind::UnexpectedEof, "the peer closed the connection")
 }
 
 /// Calls a peer.

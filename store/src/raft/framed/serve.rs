@@ -1,4 +1,4 @@
-//! The end that is called: sorts a port's connections, and answers on those that are this module's.
+//! The accepting side: separates framed connections from the others on the peer port, and serves them.
 
 use std::collections::VecDeque;
 use std::io::{Error as IoError, ErrorKind};
@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
-use super::questions::{Answer, Question};
+use super::unary::{Answer, Question};
 use super::{BEGIN, CALLER_BYTES, Line, Messages, Other, Purpose, framed};
 use crate::error::Error;
-use crate::fail_points::{self, Moment};
-use crate::fault::{self, Mistake};
+use crate::fail_points::{self, FailPoint};
+use crate::fault::{self, InjectedBug};
 use crate::raft::engine::Engine;
 use crate::raft::server::to_append;
 use crate::raft::types::{Config, LeaderId, Raft};
@@ -111,7 +111,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     // A message that cannot be read, or is for others, ends the connection; the leader makes another one.
     let requests = messages.map(read).take_while(|message| future::ready(message.is_some())).filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
-    let told = if fault::makes(Mistake::EarlyAcknowledgement) {
+    let told = if fault::makes(InjectedBug::EarlyAcknowledgement) {
         acknowledge_at_once(raft, requests)
     } else {
         in_order(core, &raft, requests, said)
@@ -122,7 +122,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
 /// Answers in the order of the requests. The last one is a refusal, or the caller has gone.
 fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<VecDeque<Beside>>>) -> Answers {
     let answers = raft.stream_append(requests).filter_map(move |answer| {
-        fail_points::reach(Moment::BeforeFollowerSend);
+        fail_points::reach(FailPoint::BeforeFollowerSend);
         let said = said.lock().pop_front().unwrap_or_default();
         if !said.is_cut_off && matches!(answer, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
             core.heard.note();

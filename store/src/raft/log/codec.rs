@@ -1,9 +1,9 @@
-//! How a record of the log is laid out: a version, a checksum, protobuf.
+//! The encoding of a log record: a version, a checksum and a protobuf message.
 
 use kontiki_proto::kontiki::store::v1 as pb;
 use prost::Message;
 
-use crate::fault::{self, Mistake};
+use crate::fault::{self, InjectedBug};
 use crate::raft::types::{Entry, LogId, Vote};
 use crate::raft::wire;
 
@@ -65,15 +65,15 @@ pub fn to_entry(key: &[u8], record: &[u8]) -> Result<Entry, Damaged> {
     let entry: pb::Entry = open(key, record)?;
     let index = entry.id.as_ref().map(|id| id.index);
     if index.map(entry_key).as_ref().map(<[u8; 9]>::as_slice) != Some(key) {
-        return Err(damaged(key, "it holds another entry"));
+        return Err(damaged(key, "it contains a different entry"));
     }
-    wire::to_entry(entry).map_err(|_| damaged(key, "its message makes no sense"))
+    wire::to_entry(entry).map_err(|_| damaged(key, "its message is malformed"))
 }
 
 /// Reads a vote's record.
 pub fn to_vote(record: &[u8]) -> Result<Vote, Damaged> {
     let vote: pb::Vote = open(VOTE_KEY, record)?;
-    wire::to_vote(Some(&vote)).map_err(|_| damaged(VOTE_KEY, "its message makes no sense"))
+    wire::to_vote(Some(&vote)).map_err(|_| damaged(VOTE_KEY, "its message is malformed"))
 }
 
 /// Reads a position's record.
@@ -98,11 +98,11 @@ fn open<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Damaged> {
     if head[0] != VERSION {
         return Err(damaged(key, "its version is unknown"));
     }
-    if head[1..] != checksum(key, message).to_le_bytes() && !fault::makes(Mistake::BelievesRecords) {
+    if head[1..] != checksum(key, message).to_le_bytes() && !fault::makes(InjectedBug::BelievesRecords) {
         return Err(damaged(key, "its checksum does not match"));
     }
     // One copy, so that the values inside are slices of it.
-    M::decode(bytes::Bytes::copy_from_slice(message)).map_err(|_| damaged(key, "its message makes no sense"))
+    M::decode(bytes::Bytes::copy_from_slice(message)).map_err(|_| damaged(key, "its message is malformed"))
 }
 
 fn checksum(key: &[u8], message: &[u8]) -> u32 {

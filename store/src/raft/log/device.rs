@@ -1,4 +1,4 @@
-//! Where the log lies: the least that the log needs of a disk, so that a simulation can be one.
+//! The minimal storage interface that the log needs, so that the simulation can supply its own disk.
 
 use std::io::Error as IoError;
 

@@ -1,7 +1,7 @@
-//! The files of the log: segments that are full of zeros beforehand, one frame a write, each write synced.
+//! The log's segment files: zero-filled in advance, one frame per write, and every write synced.
 //!
-//! In come records, out go bytes at the end of the newest segment; `<number>.log` are the segments. The first frame of each has
-//! the vote, the committed and the purged position, so that the segments before it can go with their last entry.
+//! Records are appended to the newest segment; segments are named `<number>.log`. The first frame of each holds the vote and the
+//! committed and purged positions, so that an earlier segment can be deleted once its last entry is purged.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -107,7 +107,7 @@ impl Files {
             });
             newest = Some(read_segment(folder, sequence, before, is_last, &mut index)?);
         }
-        let newest = newest.ok_or_else(|| IoError::other("a segment vanished"))?;
+        let newest = newest.ok_or_else(|| IoError::other("a segment disappeared"))?;
         // A process that died may have left its last write, or a segment's name, unsynced: from now on both count as saved.
         newest.file.sync_data()?;
         sync_folder(folder)?;
@@ -155,7 +155,7 @@ impl Files {
             match record {
                 Record::Entry(..) => {
                     let fits = places.next().and_then(|place| seen.index.entry(place));
-                    fits.ok_or_else(|| IoError::other("an entry does not follow the one before it"))?;
+                    fits.ok_or_else(|| IoError::other("log entries are not contiguous"))?;
                 }
                 other => seen.index.record(other.clone()),
             }
@@ -196,7 +196,7 @@ impl Files {
             find(&seen.index).into_iter().map(file).collect()
         };
         let read = |(file, place): (Option<Arc<File>>, frame::Place)| {
-            let file = file.ok_or_else(|| IoError::other("a segment of the log is gone"))?;
+            let file = file.ok_or_else(|| IoError::other("a log segment is missing"))?;
             let mut record = vec![0; place.length as usize];
             file.read_exact_at(&mut record, u64::from(place.offset))?;
             Ok((place.index, record))
@@ -292,7 +292,7 @@ fn read_segment(
                     check_begin(&parts, before).map_err(|reason| damaged(0, reason))?;
                 }
                 for part in parts {
-                    index.part(part).ok_or_else(|| damaged(offset, "entries before one of its entries are missing"))?;
+                    index.part(part).ok_or_else(|| damaged(offset, "there is a gap before one of its entries"))?;
                 }
                 offset = next;
             }
@@ -306,7 +306,7 @@ fn read_segment(
     };
     let file = OpenOptions::new().read(true).write(true).open(&file_path)?;
     if cut {
-        tracing::warn!(file = %file_path.display(), offset, "the last write of the log did not come to its end; it is cut off");
+        tracing::warn!(file = %file_path.display(), offset, "truncating an incomplete write at the end of the log");
         file.write_all_at(&vec![0; bytes.len().saturating_sub(offset)], offset as u64)?;
     }
     Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
@@ -317,7 +317,7 @@ fn check_begin(parts: &[Part], before: Option<(u64, usize)>) -> Result<(), &'sta
     match (parts.first(), before) {
         (Some(Part::Begin(_)), None) => Ok(()),
         (Some(Part::Begin(end)), Some((_, found))) if *end as usize == found => Ok(()),
-        (Some(Part::Begin(_)), Some(_)) => Err("writes at the end of the file before it are missing"),
-        _ => Err("it does not begin as a segment does"),
+        (Some(Part::Begin(_)), Some(_)) => Err("writes at the end of the previous segment are missing"),
+        _ => Err("it does not start with a segment header"),
     }
 }

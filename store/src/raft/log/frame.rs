@@ -1,11 +1,11 @@
-//! One write of the log as bytes in a segment: a frame. Pure.
+//! A frame: the encoding of one log write within a segment. No I/O.
 //!
-//! A frame is a head of 16 bytes (length of the body, checksums of body and head, a mark), the body, and one byte that is
-//! never zero; frames begin at multiples of 16. The rest of a segment is zeros. So an incomplete last write, which leaves zeros
-//! where it did not come, is told from damage, which does not. The head's checksum covers where the frame lies: what
-//! was copied from elsewhere is none.
-//! Invariant: only what no later frame follows, and what has a part missing, is taken for an incomplete last write. (Damage to
-//! the very last write is taken for it too where that write holds a whole sector of zeros.)
+//! A frame is a 16-byte header (body length, body and header checksums, a marker), the body, and one byte that is never zero.
+//! Frames start at multiples of 16, and the rest of a segment is zeros. This distinguishes a torn last write, which leaves zeros
+//! in the part that was not written, from corruption, which does not. The header checksum covers the frame's position, so a frame
+//! copied from elsewhere is invalid.
+//! Invariant: a frame counts as a torn write only if part of it is missing and no later frame follows. (Corruption of the very
+//! last write also counts as one if that write contains a whole sector of zeros.)
 
 use super::device::Record;
 
@@ -177,8 +177,7 @@ fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
 pub fn look(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if let Some(body) = body(segment, offset, sequence) {
         let next = (offset + HEAD + body.len() + 1).next_multiple_of(ALIGNMENT);
-        return parts(body, offset + HEAD)
-            .map_or(Found::Damaged("a part of it makes no sense"), |parts| Found::Frame(parts, next));
+        return parts(body, offset + HEAD).map_or(Found::Damaged("a part of it is malformed"), |parts| Found::Frame(parts, next));
     }
     let rest = segment.get(offset..).unwrap_or_default();
     if is_zero(rest) {

@@ -1,6 +1,6 @@
-//! Where each entry of the log lies: pure, from what was written in the order in which it was written.
+//! The location of each log entry, derived from the writes in their order. No I/O.
 //!
-//! Invariant: the entries have no gap, and none is at or below the purged position.
+//! Invariant: the entries are contiguous, and none is at or below the purged position.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The log's writer: takes everything that waits, writes it with one fsync, reports back.
+//! The log writer (group commit): takes all queued commands, writes them with one fsync and reports completion.
 
 use std::collections::VecDeque;
 use std::io::Error as IoError;
@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use super::codec;
 use super::device::{Device, Record};
 use super::files::OpenError;
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::limits::{LOG_CACHE_BYTES_MAX, LOG_COMMANDS_MAX, LOG_WAITING_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
@@ -76,7 +76,7 @@ impl Writer {
     pub async fn send(&self, command: Command) -> Result<(), IoError> {
         let bytes = u32::try_from(command.weight().min(LOG_WAITING_BYTES_MAX)).map_err(IoError::other)?;
         let room = self.room.clone().acquire_many_owned(bytes).await.map_err(IoError::other)?;
-        self.commands.send((command, room)).await.map_err(|_| IoError::other("the log's writer has stopped"))
+        self.commands.send((command, room)).await.map_err(|_| IoError::other("the log writer has stopped"))
     }
 }
 
@@ -93,7 +93,7 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
         group.records.extend(memory.lock().committed_record(group.last));
         metrics.wal_bytes.inc_by(group.bytes as u64);
         let result = device.write(std::mem::take(&mut group.records)).await;
-        fail_points::reach(Moment::AfterSave);
+        fail_points::reach(FailPoint::AfterSave);
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log; this member stops");
             // Those who wait behind it are told too: a purge has nobody who would be.
@@ -116,7 +116,7 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
     if let Some(record) = record
         && let Err(error) = device.write(vec![record]).await
     {
-        tracing::warn!(%error, "the committed position is not saved");
+        tracing::warn!(%error, "cannot save the committed position");
     }
 }
 

@@ -1,10 +1,9 @@
-//! The log: votes and entries of this member, in segments of their own.
+//! The Raft log: this member's votes and entries, stored in dedicated segment files.
 //!
-//! In come openraft's appends, votes, truncations and purges; each is put into memory and queued to
-//! one writer, which writes all that waits with one fsync and then reports back. What it writes to is
-//! a [`Device`].
-//! Invariant: one strict order for everything written; a record is read back only if its checksum
-//! holds; only an incomplete last record is ever cut off.
+//! openraft's appends, votes, truncations and purges are applied in memory and queued for a single writer, which writes all
+//! queued commands to a [`Device`] with one fsync and then reports completion.
+//! Invariant: all writes are strictly ordered; a record is read back only if its checksum matches; only an incomplete last record
+//! is ever truncated.
 //!
 //! The log does not use RocksDB, which cost a fifth more CPU time per put and wrote each entry again into its tables. Segments
 //! are 8 MiB and are filled with zeros in advance, so that a sync does not wait for the file system's journal.
@@ -30,7 +29,7 @@ use self::device::Device;
 use self::files::Files;
 pub use self::files::OpenError;
 use self::io::{Command, Writer};
-use crate::fail_points::{self, Moment};
+use crate::fail_points::{self, FailPoint};
 use crate::limits::APPEND_BYTES_MAX;
 use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
@@ -153,7 +152,7 @@ impl LogStore {
     async fn wait(&self, command: impl FnOnce(io::Done) -> Command) -> Result<(), IoError> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.shared.writer.send(command(io::Done::Signal(sender))).await?;
-        receiver.await.map_err(|_| IoError::other("the log's writer has stopped"))?
+        receiver.await.map_err(|_| IoError::other("the log writer has stopped"))?
     }
 }
 
@@ -224,7 +223,7 @@ impl RaftLogStorage<Config> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        fail_points::pass(Moment::BeforeSave).await;
+        fail_points::pass(FailPoint::BeforeSave).await;
         let entries: Vec<Entry> = entries.into_iter().collect();
         let cuts = self.shared.memory.lock().append(&entries);
         self.shared.writer.send(Command::Append(entries, cuts, io::Done::Flushed(callback))).await

@@ -1,8 +1,8 @@
-//! The segment after the newest one, made ready while that one is written to.
+//! Preallocates the next segment while the newest one is being written.
 //!
-//! Where a write comes into blocks that hold nothing yet, the filesystem notes that they do now, and the sync waits for its journal
-//! and for what others have in it. So a segment is full of zeros before it is used; each sync is then of the write alone.
-//! Whoever needs it sooner does not wait for that: what was only reserved reads as zeros too.
+//! A write to unwritten blocks updates file system metadata, so its sync waits for the journal, including other writers' data in
+//! it. A segment is therefore filled with zeros before use, and each sync covers only the write itself. If the segment is needed
+//! sooner, the writer does not wait: space that is only reserved also reads as zeros.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error as IoError, Write};

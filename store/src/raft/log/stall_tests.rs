@@ -1,4 +1,4 @@
-//! The log on a disk that stalls: what is read meanwhile, and what a crash leaves.
+//! Tests of the log on a stalled disk: what reads return during the stall, and what survives a crash.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The log and the state machine under openraft's own suite, and the log on a damaged disk.
+//! Runs openraft's storage test suite against the log and the state machine, and tests the log on a damaged disk.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -276,7 +276,7 @@ async fn a_segment_that_lost_its_end_or_is_gone_stops_the_member() {
     let begin = cut.windows(4).rposition(|mark| mark == b"Klog").unwrap() - 12;
     cut[begin..].fill(0);
     std::fs::write(second, &cut).unwrap();
-    refuse("writes at the end of the file before it are missing");
+    refuse("writes at the end of the previous segment are missing");
     std::fs::write(second, &whole).unwrap();
     std::fs::remove_file(third).unwrap();
     refuse("the file is missing");

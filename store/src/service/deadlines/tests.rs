@@ -1,4 +1,4 @@
-//! The rules of leases, case by case and in any order of events.
+//! Tests of the lease rules: individual cases and arbitrary orders of events.
 
 use proptest::prelude::*;
 

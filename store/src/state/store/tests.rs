@@ -1,4 +1,4 @@
-//! An entry that takes long to apply holds up no other task: consensus may have a single thread.
+//! Tests that a slow apply blocks no other task, because consensus may run on a single thread.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::mpsc;

@@ -1,4 +1,4 @@
-//! Entries whose outcome depends on what came before them: transactions, alarms, the ends of leases.
+//! Tests of entries whose outcome depends on earlier entries: transactions, alarms and lease expiry.
 
 use super::*;
 use crate::raft::types::{Membership, Payload};

@@ -1,4 +1,4 @@
-//! What is compacted or replaced goes from the disk.
+//! Tests that compacted or replaced data is deleted from the disk.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

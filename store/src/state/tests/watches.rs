@@ -1,4 +1,4 @@
-//! What a watch hears of the state on disk, and what wakes it.
+//! Tests of the events that a watch receives from the on-disk state, and of the writes that wake it.
 
 use futures::FutureExt;
 use kontiki_proto::mvccpb::Event;

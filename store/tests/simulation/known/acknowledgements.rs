@@ -1,4 +1,4 @@
-//! Acknowledgements that a leader must not take for a quorum.
+//! Acknowledgements that a leader must not count as a quorum.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! A lone member loses its power at the worst moment.
+//! Power failures of a single-member cluster at the worst moments.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

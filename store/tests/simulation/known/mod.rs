@@ -1,6 +1,6 @@
-//! Situations in which openraft or etcd went wrong, set up step by step; `docs/known-raft-faults.md` says which.
+//! Step-by-step reproductions of bugs that openraft or etcd have had; `docs/known-raft-faults.md` lists them.
 //!
-//! Each trial also demands that its situation has come about: one that misses it fails.
+//! Each trial also asserts that it reached the intended situation, and fails if it did not.
 
 mod acknowledgements;
 mod crashes;

@@ -1,4 +1,4 @@
-//! Snapshots that contradict what a member has committed, and one that changes who may do what.
+//! Snapshots that contradict a member's committed log, and a snapshot that changes permissions.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::steps::{open_state, patient, put};
 use crate::cluster::Cluster;
-use crate::network::{Way, host};
+use crate::network::{Dialer, host};
 use crate::trial::PANICS;
 
 const USER: &str = "user";
@@ -51,7 +51,7 @@ pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothin
     let vote = Vote { leader_id: log_id.leader_id, committed: true };
     let mut outgoing = Outgoing::new(&forge(&root.join("forged"), log_id)?, Some(&vote))?;
     let parts = std::iter::from_fn(|| outgoing.part().transpose()).collect::<Result<Vec<_>, _>>()?;
-    let connector = Connector::over(Arc::new(Way { network: cluster.network.clone(), member: leader }));
+    let connector = Connector::over(Arc::new(Dialer { network: cluster.network.clone(), member: leader }));
     let answer = cluster.call(leader, |_| async move {
         let mut peer = PeerClient::new(connector.channel(&format!("http://{}:1", host(follower))));
         peer.snapshot(futures::stream::iter(parts)).await

@@ -1,4 +1,4 @@
-//! What these trials do to a cluster, and what they look at.
+//! The cluster actions and observations that these trials share.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,0 +1,249 @@
+//! etcd's storage schema for everything except keys: leases, users, members and the applied index. No I/O.
+//!
+//! The bucket names are those of etcd 3.6 (`server/storage/schema` in its repository).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+use kontiki_proto::{authpb, etcdserverpb as pb};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::version;
+use crate::raft::types::Peer;
+use crate::state::database::{Lease, Memory};
+
+/// The bucket with all versions of all keys.
+pub const KEYS: &str = "key";
+/// The layout that is written.
+pub const STORAGE_VERSION: &str = "3.6.0";
+
+const USERS: &str = "authUsers";
+const ROLES: &str = "authRoles";
+const COMPACTION_BEGUN: &[u8] = b"scheduledCompactRev";
+const COMPACTION_ENDED: &[u8] = b"finishedCompactRev";
+const INDEX: &[u8] = b"consistent_index";
+const ENABLED: &[u8] = b"authEnabled";
+const AUTH_REVISION: &[u8] = b"authRevision";
+
+/// A bucket that fits into memory.
+pub type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A lease, as etcd stores it (`leasepb.Lease`).
+#[derive(Clone, PartialEq, Eq, Message)]
+struct StoredLease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+    #[prost(int64, tag = "3")]
+    remaining: i64,
+}
+
+/// A member, as etcd stores it.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredMember {
+    id: u64,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_learner: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(default, rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    client_urls: Vec<String>,
+}
+
+/// Who votes, as etcd stores it.
+#[derive(Serialize)]
+struct Voters {
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    voters: BTreeSet<u64>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    learners: BTreeSet<u64>,
+    auto_leave: bool,
+}
+
+/// All buckets of a state. That of the keys is empty: it may be longer than memory.
+pub fn buckets(memory: &Memory) -> Result<BTreeMap<&'static str, Pairs>, serde_json::Error> {
+    let alarm =
+        |(alarm, member_id): &(i32, u64)| (pb::AlarmMember { member_id: *member_id, alarm: *alarm }.encode_to_vec(), vec![]);
+    let lease = |(id, lease): (&i64, &Lease)| {
+        let stored = StoredLease { id: *id, ttl: lease.ttl, remaining: lease.remaining };
+        (id.to_be_bytes().to_vec(), stored.encode_to_vec())
+    };
+    let removed = |id: &u64| (format!("{id:x}").into_bytes(), b"removed".to_vec());
+    let auth = memory.auth.to_message();
+    let cluster = match memory.cluster_version.version.as_str() {
+        "" => Pairs::new(),
+        version => Pairs::from([(b"clusterVersion".to_vec(), version.into())]),
+    };
+    Ok(BTreeMap::from([
+        ("alarm", memory.alarms.iter().map(alarm).collect()),
+        ("auth", pairs_of_auth(&auth)),
+        (USERS, auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec())).collect()),
+        (ROLES, auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect()),
+        ("cluster", cluster),
+        (KEYS, Pairs::new()),
+        ("lease", memory.leases.iter().map(lease).collect()),
+        ("members", members(memory)?),
+        ("members_removed", memory.removed.iter().map(removed).collect()),
+        ("meta", meta(memory)?),
+    ]))
+}
+
+fn pairs_of_auth(auth: &wire_pb::Auth) -> Pairs {
+    let enabled = (ENABLED.to_vec(), vec![u8::from(auth.enabled)]);
+    Pairs::from([enabled, (AUTH_REVISION.to_vec(), auth.revision.to_be_bytes().to_vec())])
+}
+
+fn members(memory: &Memory) -> Result<Pairs, serde_json::Error> {
+    let membership = memory.membership.membership();
+    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let member = |(id, peer): (&u64, &Peer)| {
+        let known = memory.attributes.get(id);
+        let stored = StoredMember {
+            id: *id,
+            peer_urls: peer.urls.clone(),
+            is_learner: !voters.contains(id),
+            name: known.map_or(&peer.name, |known| &known.name).clone(),
+            client_urls: known.map(|known| known.client_urls.clone()).unwrap_or_default(),
+        };
+        Ok((format!("{id:x}").into_bytes(), serde_json::to_vec(&stored)?))
+    };
+    membership.nodes().map(member).collect()
+}
+
+fn meta(memory: &Memory) -> Result<Pairs, serde_json::Error> {
+    let membership = memory.membership.membership();
+    let (voters, learners) = (membership.voter_ids().collect(), membership.learner_ids().collect());
+    let mut meta = Pairs::from([
+        (b"confState".to_vec(), serde_json::to_vec(&Voters { voters, learners, auto_leave: false })?),
+        (b"storageVersion".to_vec(), STORAGE_VERSION.into()),
+    ]);
+    if let Some(applied) = &memory.applied {
+        meta.insert(INDEX.to_vec(), applied.index.to_be_bytes().to_vec());
+        meta.insert(b"term".to_vec(), applied.leader_id.term.to_be_bytes().to_vec());
+    }
+    if memory.compacted > 0 {
+        for name in [COMPACTION_BEGUN, COMPACTION_ENDED] {
+            meta.insert(name.to_vec(), version::key(memory.compacted, 0, false));
+        }
+    }
+    Ok(meta)
+}
+
+/// What is of use of a snapshot beside the keys.
+#[derive(Debug, Default)]
+pub struct SnapshotMetadata {
+    /// Users, roles and permissions.
+    pub auth: wire_pb::Auth,
+    /// Leases, without the keys that are attached to them.
+    pub leases: BTreeMap<i64, Lease>,
+    /// The members of its cluster.
+    pub members: BTreeMap<u64, Peer>,
+    /// Whether some member found that others hold something else.
+    pub is_corrupt: bool,
+    /// How far the log was applied.
+    pub index: u64,
+    /// The revision up to which history is gone for clients.
+    pub compacted: i64,
+    /// The revision up to which it is gone from the file.
+    pub cleaned: i64,
+}
+
+impl SnapshotMetadata {
+    /// Takes a key and its value from a bucket; an error says what is wrong with it. What is of no interest is skipped.
+    pub fn learn(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        let number = || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
+        let revision = || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
+        match (std::str::from_utf8(bucket).unwrap_or_default(), key) {
+            ("meta", INDEX) => self.index = number()?,
+            ("meta", COMPACTION_BEGUN) => self.compacted = self.compacted.max(revision()?),
+            ("meta", COMPACTION_ENDED) => {
+                self.cleaned = revision()?;
+                self.compacted = self.compacted.max(self.cleaned);
+            }
+            ("auth", ENABLED) => self.auth.enabled = value == [1],
+            ("auth", AUTH_REVISION) => self.auth.revision = number()?,
+            (USERS, _) => self.auth.users.push(authpb::User::decode(value).map_err(|_| "invalid user record")?),
+            (ROLES, _) => self.auth.roles.push(authpb::Role::decode(value).map_err(|_| "invalid role record")?),
+            ("lease", _) => {
+                let lease = StoredLease::decode(value).map_err(|_| "invalid lease record")?;
+                self.leases.insert(lease.id, Lease { ttl: lease.ttl, remaining: lease.remaining, ..Lease::default() });
+            }
+            ("alarm", _) => {
+                let alarm = pb::AlarmMember::decode(key).map_err(|_| "invalid alarm record")?;
+                self.is_corrupt |= alarm.alarm() == pb::AlarmType::Corrupt;
+            }
+            ("members", _) => {
+                let member: StoredMember = serde_json::from_slice(value).map_err(|_| "invalid member record")?;
+                let peer = Peer { name: member.name, urls: member.peer_urls, learner: member.is_learner };
+                self.members.insert(member.id, peer);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::auth::{Auth, User};
+    use crate::raft::types::{LeaderId, LogId, Membership, StoredMembership};
+
+    fn memory() -> Memory {
+        let applied = Some(LogId { leader_id: LeaderId { term: 3, node_id: 17 }, index: 9 });
+        let peer = |name: &str| Peer { name: name.into(), urls: vec![format!("http://{name}:2380")], learner: false };
+        let members = BTreeMap::from([(17, peer("a")), (18, peer("b"))]);
+        let role = authpb::Permission { perm_type: 2, key: "k".into(), range_end: "l".into() };
+        let auth = Auth {
+            enabled: true,
+            revision: 7,
+            users: BTreeMap::from([(
+                "u".into(),
+                User { password: "hash".into(), no_password: false, roles: ["r".into()].into() },
+            )]),
+            roles: BTreeMap::from([("r".into(), vec![role])]),
+        };
+        Memory {
+            compacted: 5,
+            applied,
+            membership: StoredMembership::new(applied, Membership::new(vec![[17].into()], members).unwrap()),
+            leases: BTreeMap::from([(-4, Lease { ttl: 60, remaining: 20, ..Lease::default() })]),
+            alarms: [(1, 17)].into(),
+            auth: Arc::new(auth),
+            removed: [255].into(),
+            ..Memory::default()
+        }
+    }
+
+    #[test]
+    fn what_is_told_is_understood() {
+        let memory = memory();
+        let mut described = SnapshotMetadata::default();
+        for (bucket, pairs) in buckets(&memory).unwrap() {
+            pairs.iter().for_each(|(key, value)| described.learn(bucket.as_bytes(), key, value).unwrap());
+        }
+        assert_eq!((described.index, described.compacted, described.cleaned), (9, 5, 5));
+        assert_eq!(described.members[&18].urls, ["http://b:2380"]);
+        assert!(described.members[&18].learner && !described.members[&17].learner && !described.is_corrupt);
+        assert_eq!((&Auth::of_message(described.auth), &described.leases), (&*memory.auth, &memory.leases));
+    }
+
+    /// As etcd 3.6 writes them.
+    #[test]
+    fn members_are_told_in_etcds_words() {
+        let buckets = buckets(&memory()).unwrap();
+        let text = |bucket: &str, key: &str| String::from_utf8(buckets[bucket][key.as_bytes()].clone()).unwrap();
+        assert_eq!(text("members", "11"), r#"{"id":17,"peerURLs":["http://a:2380"],"name":"a"}"#);
+        assert_eq!(text("members", "12"), r#"{"id":18,"peerURLs":["http://b:2380"],"isLearner":true,"name":"b"}"#);
+        assert_eq!(text("members_removed", "ff"), "removed");
+        assert_eq!(text("meta", "confState"), r#"{"voters":[17],"learners":[18],"auto_leave":false}"#);
+    }
+}

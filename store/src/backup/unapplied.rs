@@ -1,0 +1,156 @@
+//! Converts entries that are in etcd's WAL but not in its database into log entries of this store.
+//!
+//! etcd always writes its database slightly later than its WAL, and 3.4 updates the applied index there only when keys change:
+//! after a lease expires, or after a start without a write, the database appears to lag indefinitely. etcd replays those entries
+//! at startup, and so does the migration. Replaying an applied entry is harmless: a lease that is gone is not revoked twice.
+
+use bytes::{Buf, Bytes};
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+use prost::Message;
+use wire_pb::auth_change::Change;
+use wire_pb::proposal::Operation;
+
+use super::wal;
+use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
+
+/// Who asks, as it stands in etcd's log (`etcdserverpb.RequestHeader`).
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Header {
+    #[prost(string, tag = "2")]
+    user: String,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
+/// The field of it in a request (`etcdserverpb.InternalRaftRequest`).
+const HEADER: usize = 100;
+/// Fields of requests that leave nothing behind here: identifiers, what belongs to etcd's second version, questions, logins, and
+/// what members say about themselves and their versions.
+const WITHOUT_EFFECT: [usize; 14] = [1, 2, 3, HEADER, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
+
+/// What an entry does here: nothing, something, or what cannot be told.
+enum Effect {
+    None,
+    Some(Box<Entry>),
+    Unknown,
+}
+
+/// The entries that have an effect, and the last one; the error is the first that cannot be applied here. Of members that had others, only
+/// what is known to be decided counts: where more was asked for, etcd itself has to find out. Members that are taken over together go on
+/// behind the last entry: if one began earlier, the others would take its first writes for what they have.
+pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
+    let mut found: Vec<Entry> = Vec::new();
+    for entry in &log.entries {
+        match effect(entry) {
+            Effect::None => {}
+            Effect::Some(applied) if is_alone || entry.index <= log.committed => found.push(*applied),
+            Effect::Some(_) | Effect::Unknown => return Err(entry.index),
+        }
+    }
+    if let Some(last) = log.entries.last().map(|last| log_id(last.index))
+        && found.last().is_none_or(|found| found.log_id != last)
+    {
+        found.push(Entry { log_id: last, payload: Payload::Blank });
+    }
+    Ok(found)
+}
+
+fn effect(entry: &wal::Entry) -> Effect {
+    if entry.kind != 0 {
+        return Effect::Unknown;
+    }
+    let Some(fields) = fields(entry.data.clone()) else { return Effect::None };
+    let Some((field, data)) = fields.iter().find(|(field, _)| !WITHOUT_EFFECT.contains(field)) else { return Effect::None };
+    let header = fields.iter().find(|(field, _)| *field == HEADER).and_then(|(_, data)| Header::decode(data.clone()).ok());
+    let Some(operation) = operation(*field, data.clone()) else { return Effect::Unknown };
+    let Header { user, auth_revision } = header.unwrap_or_default();
+    let proposal = wire_pb::Proposal {
+        operation: Some(operation),
+        user: Some(user),
+        auth_revision: Some(auth_revision),
+        ..Default::default()
+    };
+    let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
+    Effect::Some(Box::new(Entry { log_id: log_id(entry.index), payload: Payload::Normal(Batch(batch.into())) }))
+}
+
+/// Before everything that the new log has.
+fn log_id(index: u64) -> LogId {
+    LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index }
+}
+
+/// The fields of a request. `None` for one of etcd's second version, which has numbers where requests have messages.
+fn fields(mut data: Bytes) -> Option<Vec<(usize, Bytes)>> {
+    let mut fields = Vec::new();
+    while data.has_remaining() {
+        let key = prost::decode_length_delimiter(&mut data).ok()?;
+        let length = prost::decode_length_delimiter(&mut data).ok()?;
+        match (key >> 3, key & 7) {
+            (1, 0) => {}
+            (field, 2) if length <= data.len() => fields.push((field, data.split_to(length))),
+            _ => return None,
+        }
+    }
+    Some(fields)
+}
+
+/// What is asked for, in the messages that both logs share.
+fn operation(field: usize, data: Bytes) -> Option<Operation> {
+    let operation = match field {
+        4 => Message::decode(data).map(Operation::Put),
+        5 => Message::decode(data).map(Operation::DeleteRange),
+        6 => Message::decode(data).map(Operation::Txn),
+        7 => Message::decode(data).map(Operation::Compact),
+        8 => Message::decode(data).map(Operation::LeaseGrant),
+        9 => Message::decode(data).map(Operation::LeaseRevoke),
+        10 => Message::decode(data).map(Operation::Alarm),
+        11 => Message::decode(data).map(Operation::LeaseCheckpoint),
+        1000 => Message::decode(data).map(|enable| of_users(Change::Enable(enable))),
+        1011 => Message::decode(data).map(|disable| of_users(Change::Disable(disable))),
+        _ => return None,
+    };
+    operation.ok()
+}
+
+fn of_users(change: Change) -> Operation {
+    Operation::Auth(wire_pb::AuthChange { change: Some(change) })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_proto::etcdserverpb as pb;
+
+    use super::*;
+
+    /// An entry of etcd's log with one field of a request.
+    pub fn request(index: u64, field: usize, message: &[u8]) -> wal::Entry {
+        let mut data = vec![1 << 3, 7];
+        for number in [field << 3 | 2, message.len()] {
+            prost::encode_length_delimiter(number, &mut data).unwrap();
+        }
+        data.extend_from_slice(message);
+        wal::Entry { index, data: data.into(), ..wal::Entry::default() }
+    }
+
+    fn found(entries: Vec<wal::Entry>, committed: u64, is_alone: bool) -> Result<Vec<u64>, u64> {
+        let log = wal::Log { committed, entries, ..wal::Log::default() };
+        super::entries(&log, is_alone).map(|found| found.iter().map(|entry| entry.log_id.index).collect())
+    }
+
+    #[test]
+    fn what_has_an_effect_is_applied_if_it_is_decided() {
+        let put = |index| request(index, 4, &pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
+        let begun = |index| wal::Entry { index, ..wal::Entry::default() };
+        // etcd 3.4 publishes its members in requests of the second version.
+        let mut published = request(7, 2, b"PUT");
+        published.data = [&published.data, &b"\x28\x00"[..]].concat().into();
+        let lease = request(8, 9, &pb::LeaseRevokeRequest { id: 9 }.encode_to_vec());
+        assert_eq!(found(vec![put(5), begun(6), published, lease], 8, false), Ok(vec![5, 8]));
+        assert_eq!(found(vec![put(5), begun(6), begun(7)], 5, false), Ok(vec![5, 7]), "all members begin behind the same entry");
+        assert_eq!(found(vec![put(5), put(6)], 5, false), Err(6), "others may know better");
+        assert_eq!(found(vec![put(5), put(6)], 5, true), Ok(vec![5, 6]));
+        let (user, member) = (request(5, 1100, b""), wal::Entry { kind: 1, ..put(5) });
+        assert_eq!((found(vec![user], 9, true), found(vec![member], 9, true)), (Err(5), Err(5)));
+    }
+}

@@ -1,0 +1,412 @@
+//! Mirrors the entries that a member applies in etcd's WAL format. The mirror is read by etcd tools that inspect a member's data
+//! directory, and by etcd's robustness suite, which compares it with what clients observed.
+//!
+//! Takes runs of entries and writes their requests to segments at etcd's WAL path. They are written before they are reported as
+//! applied, and synced shortly afterwards: what a power failure loses is rewritten from the Raft log, which retains its entries
+//! until that sync.
+//! Invariant: up to the first gap, the mirror is a prefix of everything the cluster has applied, with each request once.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufReader, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::wal::{self, ENTRY, METADATA, SNAPSHOT};
+use crate::raft::types::{Entry, Payload};
+use crate::state::store::Identity;
+
+/// Bytes of a segment: etcd's own figure.
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// Bits of a request's number that say where it stands in its entry.
+const PLACE_BITS: u32 = 16;
+/// Entries that are read together from the log.
+const ENTRIES_READ: u64 = 64;
+
+/// What matters here of a batch of proposals.
+#[derive(Clone, PartialEq, Message)]
+struct Batch {
+    #[prost(message, repeated, tag = "1")]
+    proposals: Vec<Proposal>,
+}
+
+/// The operations that change keys and leases. Nobody reads them here: etcd's log has the same messages, under other tags.
+#[derive(Clone, PartialEq, Message)]
+struct Proposal {
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    put: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    delete_range: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    txn: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    compact: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    lease_grant: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    lease_revoke: Option<Bytes>,
+}
+
+/// A request as it stands in etcd's log (`etcdserverpb.InternalRaftRequest`).
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    put: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    delete_range: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    txn: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    compaction: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    lease_grant: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "9")]
+    lease_revoke: Option<Bytes>,
+}
+
+impl Request {
+    /// `None` where a proposal is about something else.
+    fn of(id: u64, proposal: Proposal) -> Option<Self> {
+        if proposal == Proposal::default() {
+            return None;
+        }
+        let Proposal { put, delete_range, txn, compact, lease_grant, lease_revoke } = proposal;
+        Some(Self { id, put, delete_range, txn, compaction: compact, lease_grant, lease_revoke })
+    }
+}
+
+/// How far a transcript has come.
+#[derive(Debug, Default)]
+struct Position {
+    /// The number of the last segment, and its bytes.
+    segment: u64,
+    bytes: u64,
+    sum: u32,
+    /// The index of the last entry in it.
+    index: u64,
+    /// The number of the last request: after a crash entries are applied again.
+    request: u64,
+}
+
+/// Writes it.
+pub struct WalMirror {
+    folder: PathBuf,
+    /// How each segment begins.
+    metadata: Bytes,
+    /// How many segments stay; zero is all of them.
+    segments_max: u64,
+    file: File,
+    at: Position,
+    /// Records that are not written yet.
+    records: Vec<u8>,
+    /// Whether all that is written is on the disk.
+    is_synced: bool,
+    /// Whether there was none before.
+    is_first: bool,
+}
+
+impl WalMirror {
+    /// Goes on with what stands in a member's data directory, unless the member is new; `None` where an etcd has left its own
+    /// there. Blocks.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn open(data_dir: &Path, identity: Identity, is_new: bool, segments_max: u64) -> io::Result<Option<Self>> {
+        let member = data_dir.join(super::migration::LEFT);
+        if member.join("snap").exists() {
+            return Ok(None);
+        }
+        let folder = member.join("wal");
+        crate::directory::make(&folder)?;
+        if is_new {
+            // Of an earlier member, whose own data somebody has deleted.
+            for (_, name) in wal::segments(&folder)? {
+                std::fs::remove_file(folder.join(name))?;
+            }
+        }
+        let metadata = wal::Metadata { member_id: identity.member_id, cluster_id: identity.cluster_id }.encode_to_vec().into();
+        while let Some((segment, name)) = wal::newest(&folder)? {
+            let path = folder.join(name);
+            let file = OpenOptions::new().read(true).append(true).open(&path)?;
+            let at = Position { segment, ..end(&file)? };
+            // Where a new segment has only begun, the one before it says how far this has come.
+            if at.index == 0 && segment > 0 {
+                std::fs::remove_file(path)?;
+                continue;
+            }
+            // What a crash cut off.
+            file.set_len(at.bytes)?;
+            let records = Vec::new();
+            return Ok(Some(Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: false }));
+        }
+        let file = File::create(folder.join(name(0, 0)))?;
+        let (at, records) = <(Position, Vec<u8>)>::default();
+        let mut new = Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: true };
+        new.begin_segment();
+        // It begins where nothing was.
+        new.record(SNAPSHOT, Bytes::new());
+        new.write()?;
+        Ok(Some(new))
+    }
+
+    /// Adds the requests of entries that are about to be applied.
+    ///
+    /// # Errors
+    /// They cannot be written. What comes after them would not be a beginning any more.
+    pub fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
+        for entry in entries {
+            let Payload::Normal(batch) = &entry.payload else { continue };
+            for (place, proposal) in (0..).zip(Batch::decode(batch.0.clone())?.proposals) {
+                let id = entry.log_id.index << PLACE_BITS | place;
+                if id > self.at.request
+                    && let Some(request) = Request::of(id, proposal)
+                {
+                    self.at.request = id;
+                    self.entry(entry.log_id.leader_id.term, request.encode_to_vec().into());
+                }
+            }
+        }
+        self.write()?;
+        if self.at.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
+    }
+
+    /// Adds what a power cut took of the entries before `end`, or all of them where there was no transcript. The log still has those
+    /// from `begin` on: `read` returns its entries from one index up to before another.
+    ///
+    /// # Errors
+    /// They cannot be read or written.
+    pub fn complete(&mut self, begin: u64, end: u64, read: impl Fn(u64, u64) -> io::Result<Vec<Entry>>) -> io::Result<()> {
+        if self.is_first && begin > 0 {
+            self.skip()?;
+        }
+        let mut next = begin.max(self.at.request >> PLACE_BITS);
+        while next < end {
+            let upto = end.min(next + ENTRIES_READ);
+            self.add(&read(next, upto)?)?;
+            next = upto;
+        }
+        Ok(())
+    }
+
+    /// Takes away what cannot be gone on with. The member goes on without, and its next start would write behind a gap that no reader
+    /// sees.
+    pub fn remove(self) {
+        for (_, name) in wal::segments(&self.folder).into_iter().flatten() {
+            if let Err(error) = std::fs::remove_file(self.folder.join(&name)) {
+                tracing::warn!(%error, name, "cannot remove an incomplete etcd-format WAL mirror");
+            }
+        }
+    }
+
+    /// The file that has to be synced, if there is anything in it that is not on the disk.
+    ///
+    /// # Errors
+    /// There are too many open files.
+    pub fn unsynced(&mut self) -> io::Result<Option<File>> {
+        let is_synced = std::mem::replace(&mut self.is_synced, true);
+        (!is_synced).then(|| self.file.try_clone()).transpose()
+    }
+
+    /// The state was replaced by a later one: readers find a gap.
+    ///
+    /// # Errors
+    /// That cannot be written.
+    pub fn skip(&mut self) -> io::Result<()> {
+        self.at.index += 1;
+        self.entry(0, Bytes::new());
+        self.write()
+    }
+
+    fn entry(&mut self, term: u64, data: Bytes) {
+        self.at.index += 1;
+        self.record(ENTRY, wal::Entry { term, index: self.at.index, data, ..wal::Entry::default() }.encode_to_vec().into());
+    }
+
+    fn record(&mut self, kind: i64, data: Bytes) {
+        self.at.sum = wal::put(kind, data, self.at.sum, &mut self.records);
+    }
+
+    fn begin_segment(&mut self) {
+        self.record(wal::CHECKSUM, Bytes::new());
+        self.record(METADATA, self.metadata.clone());
+    }
+
+    fn write(&mut self) -> io::Result<()> {
+        self.file.write_all(&self.records)?;
+        self.at.bytes += self.records.len() as u64;
+        self.is_synced &= self.records.is_empty();
+        self.records.clear();
+        Ok(())
+    }
+
+    fn next_segment(&mut self) -> io::Result<()> {
+        self.file.sync_all()?;
+        (self.at.segment, self.at.bytes) = (self.at.segment + 1, 0);
+        self.file = File::create(self.folder.join(name(self.at.segment, self.at.index + 1)))?;
+        self.begin_segment();
+        self.write()?;
+        for (segment, name) in wal::segments(&self.folder)? {
+            if self.segments_max > 0 && segment + self.segments_max <= self.at.segment {
+                std::fs::remove_file(self.folder.join(name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The name of a segment that begins with an entry.
+fn name(segment: u64, first: u64) -> String {
+    format!("{segment:016x}-{first:016x}.wal")
+}
+
+/// Where the last segment ends: before what is torn.
+fn end(file: &File) -> io::Result<Position> {
+    let mut at = Position::default();
+    let mut segment = BufReader::new(file);
+    while let Ok(Some(record)) = wal::record(&mut segment) {
+        let sum = if record.kind == wal::CHECKSUM { record.sum } else { wal::sum(at.sum, &record.data) };
+        if sum != record.sum {
+            break;
+        }
+        if record.kind == ENTRY {
+            let wal::Entry { index, data, .. } = wal::Entry::decode(record.data.clone())?;
+            at.index = index;
+            at.request = at.request.max(Request::decode(data)?.id);
+        }
+        at.sum = sum;
+        at.bytes += wal::length(&record) as u64;
+    }
+    Ok(at)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_proto::etcdserverpb as pb;
+    use kontiki_proto::kontiki::store::v1 as wire_pb;
+    use wire_pb::proposal::Operation;
+
+    use super::*;
+    use crate::raft::types::{self, LeaderId, LogId};
+
+    const IDENTITY: Identity = Identity { cluster_id: 7, member_id: 8 };
+
+    fn open(data_dir: &Path, is_new: bool) -> Option<WalMirror> {
+        WalMirror::open(data_dir, IDENTITY, is_new, 3).unwrap()
+    }
+
+    fn entry(index: u64, keys: &[&'static str]) -> Entry {
+        let put = |key: &&'static str| wire_pb::Proposal {
+            operation: Some(Operation::Put(pb::PutRequest { key: (*key).into(), ..Default::default() })),
+            ..Default::default()
+        };
+        let batch = wire_pb::Batch { proposals: keys.iter().map(put).collect() };
+        let log_id = LogId { leader_id: LeaderId { term: 2, node_id: 8 }, index };
+        Entry { log_id, payload: Payload::Normal(types::Batch(batch.encode_to_vec().into())) }
+    }
+
+    /// The keys that etcd's reader would find: it goes on as long as no index is missing.
+    fn found(data_dir: &Path) -> Vec<String> {
+        let folder = data_dir.join("member/wal");
+        let (mut keys, mut segments) = (Vec::new(), wal::segments(&folder).unwrap());
+        segments.sort();
+        for (_, name) in segments {
+            let mut segment = BufReader::new(File::open(folder.join(name)).unwrap());
+            while let Some(record) = wal::record(&mut segment).unwrap() {
+                let Some(entry) = (record.kind == ENTRY).then(|| wal::Entry::decode(record.data.clone()).unwrap()) else {
+                    continue;
+                };
+                if entry.index != keys.len() as u64 + 1 {
+                    return keys;
+                }
+                let put = pb::PutRequest::decode(Request::decode(entry.data).unwrap().put.unwrap()).unwrap();
+                keys.push(String::from_utf8(put.key.to_vec()).unwrap());
+            }
+        }
+        keys
+    }
+
+    #[test]
+    fn each_request_stands_there_once_whatever_crashes() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || open(folder.path(), false).unwrap();
+        let mut transcript = open();
+        transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"])]).unwrap();
+        // The last write was torn, and some of what was applied is applied again.
+        let path = folder.path().join("member/wal").join(name(0, 0));
+        let length = std::fs::metadata(&path).unwrap().len();
+        File::options().write(true).open(&path).unwrap().set_len(length - 3).unwrap();
+        let mut transcript = open();
+        transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
+        assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
+        let log = wal::behind(&folder.path().join("member/wal"), 3).unwrap().unwrap();
+        assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "etcd's tools ask so");
+        // Old segments go, and the rest goes on.
+        open().next_segment().unwrap();
+        let mut transcript = open();
+        transcript.add(&[entry(6, &["d"])]).unwrap();
+        transcript.next_segment().unwrap();
+        transcript.add(&[entry(6, &["d"]), entry(7, &["e"])]).unwrap();
+        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"]);
+        drop(transcript);
+        let mut transcript = open();
+        transcript.skip().unwrap();
+        transcript.add(&[entry(9, &["f"])]).unwrap();
+        assert_eq!(found(folder.path()), ["a", "b", "c", "d", "e"], "nobody knows what stood before f");
+        for _ in 0..3 {
+            transcript.next_segment().unwrap();
+        }
+        assert_eq!(wal::segments(&folder.path().join("member/wal")).unwrap().len(), 3);
+    }
+
+    #[test]
+    fn what_a_power_cut_took_is_written_again_from_the_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = [entry(3, &["a", "b"]), entry(4, &["c"]), entry(90, &["d"]), entry(91, &["e"])];
+        let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
+        let mut transcript = open(folder.path(), false).unwrap();
+        transcript.add(&log[..1]).unwrap();
+        let synced = transcript.unsynced().unwrap().unwrap().metadata().unwrap().len();
+        assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since");
+        transcript.add(&log[1..]).unwrap();
+        transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
+        // The last entry is not applied yet: it comes by itself.
+        open(folder.path(), false).unwrap().complete(0, 91, read).unwrap();
+        assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
+    }
+
+    #[test]
+    fn what_was_not_written_down_is_no_gap_that_nobody_sees() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = [entry(3, &["a"]), entry(4, &["b"]), entry(5, &["c"])];
+        let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
+        let mut transcript = open(folder.path(), false).unwrap();
+        transcript.add(&log[..1]).unwrap();
+        // The disk was full for a while, and the log begins with the last entry by now.
+        transcript.remove();
+        let mut transcript = open(folder.path(), false).unwrap();
+        transcript.complete(5, 6, read).unwrap();
+        assert_eq!(found(folder.path()), Vec::<String>::new());
+        transcript.remove();
+        open(folder.path(), false).unwrap().complete(0, 6, read).unwrap();
+        assert_eq!(found(folder.path()), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn a_new_member_begins_anew() {
+        let folder = tempfile::tempdir().unwrap();
+        open(folder.path(), true).unwrap().add(&[entry(3, &["a"])]).unwrap();
+        open(folder.path(), true).unwrap().add(&[entry(3, &["b"])]).unwrap();
+        assert_eq!(found(folder.path()), ["b"]);
+    }
+
+    #[test]
+    fn what_an_etcd_left_stays_as_it_is() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
+        assert!(open(folder.path(), true).is_none());
+    }
+}

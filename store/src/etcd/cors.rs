@@ -1,0 +1,42 @@
+//! CORS headers that allow browser requests from the origins listed in `--cors`. No I/O.
+
+use http::{HeaderMap, HeaderValue, header};
+
+/// Any origin.
+const ANY: &str = "*";
+
+/// The origin that an answer names as allowed; none if that of the request is not. Where none is named, all are allowed.
+pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
+    if origins.is_empty() || origins.iter().any(|origin| origin == ANY) {
+        return Some(HeaderValue::from_static(ANY));
+    }
+    request.get(header::ORIGIN).filter(|origin| origins.iter().any(|allowed| allowed == *origin)).cloned()
+}
+
+/// Says in an answer that pages of an origin may call, and how.
+pub(super) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
+    answer.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+    answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    answer.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_of_named_origins_may_call() {
+        let check = |origins: &[&str], origin: Option<&'static str>, expected: Option<&str>| {
+            let origins: Vec<String> = origins.iter().map(|origin| (*origin).to_owned()).collect();
+            let request: HeaderMap =
+                origin.map(|origin| (header::ORIGIN, HeaderValue::from_static(origin))).into_iter().collect();
+            let found = allowed(&origins, &request);
+            assert_eq!(found.as_ref().map(HeaderValue::as_bytes), expected.map(str::as_bytes), "{origins:?} {origin:?}");
+        };
+        check(&[], Some("http://a:1"), Some("*"));
+        check(&["http://b:1", "*"], None, Some("*"));
+        check(&["http://b:1", "http://a:1"], Some("http://a:1"), Some("http://a:1"));
+        check(&["http://b:1"], Some("http://a:1"), None);
+        check(&["http://b:1"], None, None);
+    }
+}

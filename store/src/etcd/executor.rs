@@ -1,0 +1,153 @@
+//! An executor that runs a client connection and all of its calls on one task, with one socket write per poll of that task.
+//!
+//! hyper would spawn a task per call. For a small call that costs more than the response itself: threads wake each other, and the
+//! headers, message and trailers of a response are written separately. Here the calls are polled together with their connection,
+//! whose writes are coalesced in the meantime.
+//! Invariant: before the task goes idle, everything written has been sent or is waiting for the socket to become writable.
+
+use std::future::Future;
+use std::io::Error as IoError;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::task::coop::has_budget_remaining;
+
+use crate::coalescing::CoalescingIo;
+use crate::tls::Connection;
+
+/// Rounds of a turn, after which other tasks have theirs.
+const ROUNDS_MAX: usize = 32;
+
+type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Where hyper leaves calls that begin.
+#[derive(Clone, Default)]
+pub(super) struct Calls(Arc<Mutex<Vec<Call>>>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        self.0.lock().push(Box::pin(call));
+    }
+}
+
+/// The task, which needs no waking while it is at work: it looks at its bells before it rests.
+#[derive(Default)]
+struct Task {
+    waker: AtomicWaker,
+    is_at_work: AtomicBool,
+}
+
+/// Says that a part of the task has something to do.
+struct WakeFlag {
+    rung: AtomicBool,
+    task: Arc<Task>,
+}
+
+impl WakeFlag {
+    /// A new one has rung: the first turn looks at everything.
+    fn new(task: &Arc<Task>) -> Arc<Self> {
+        Arc::new(Self { rung: AtomicBool::new(true), task: task.clone() })
+    }
+
+    fn has_rung(&self) -> bool {
+        self.rung.swap(false, Ordering::SeqCst)
+    }
+}
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.rung.store(true, Ordering::SeqCst);
+        if !self.task.is_at_work.load(Ordering::SeqCst) {
+            self.task.waker.wake();
+        }
+    }
+}
+
+/// Serves a connection and its calls until it ends.
+pub(super) struct ConnectionTask<C> {
+    connection: Pin<Box<C>>,
+    gathering: CoalescingIo<Connection>,
+    begun: Calls,
+    calls: FuturesUnordered<Call>,
+    task: Arc<Task>,
+    of_connection: Arc<WakeFlag>,
+    of_calls: Arc<WakeFlag>,
+}
+
+impl<C: Future> ConnectionTask<C> {
+    /// `connection` writes to `gathering` and leaves its calls in `begun`.
+    pub(super) fn new(connection: C, gathering: CoalescingIo<Connection>, begun: Calls) -> Self {
+        let task = Arc::new(Task::default());
+        let (of_connection, of_calls) = (WakeFlag::new(&task), WakeFlag::new(&task));
+        Self { connection: Box::pin(connection), gathering, begun, calls: FuturesUnordered::new(), task, of_connection, of_calls }
+    }
+
+    /// Polls what has something to do; ready when the connection has ended.
+    fn round(&mut self) -> Poll<()> {
+        if self.of_calls.has_rung() {
+            let waker = Waker::from(self.of_calls.clone());
+            while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(&mut Context::from_waker(&waker)) {}
+        }
+        if self.of_connection.has_rung() {
+            let waker = Waker::from(self.of_connection.clone());
+            let context = &mut Context::from_waker(&waker);
+            let ended = self.connection.as_mut().poll(context).is_ready();
+            let begun = std::mem::take(&mut *self.begun.0.lock());
+            if !begun.is_empty() {
+                self.calls.extend(begun);
+                self.of_calls.wake_by_ref();
+            }
+            if ended {
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Writes what the turn has gathered; an error means that nobody is there any more.
+    fn send(&self) -> Result<(), IoError> {
+        let waker = Waker::from(self.of_connection.clone());
+        self.gathering.end_turn(&mut Context::from_waker(&waker))
+    }
+
+    fn has_something_to_do(&self) -> bool {
+        self.of_calls.rung.load(Ordering::SeqCst) || self.of_connection.rung.load(Ordering::SeqCst)
+    }
+}
+
+impl<C: Future> Future for ConnectionTask<C> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.task.waker.register(context.waker());
+        self.task.is_at_work.store(true, Ordering::SeqCst);
+        self.gathering.begin_turn();
+        let mut rounds = 0;
+        while self.has_something_to_do() && rounds < ROUNDS_MAX && has_budget_remaining() {
+            rounds += 1;
+            if self.round().is_ready() {
+                // Last words; whoever went away does not hear them.
+                drop(self.send());
+                return Poll::Ready(());
+            }
+        }
+        if self.send().is_err() {
+            return Poll::Ready(());
+        }
+        self.task.is_at_work.store(false, Ordering::SeqCst);
+        if self.has_something_to_do() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}

@@ -1,0 +1,147 @@
+//! Fast path for the unary KV calls that make up nearly all requests. It bypasses tonic's generic layers.
+//!
+//! Decodes a single-message request and returns a single-message response, encoded once. Any unusual request (compressed, too
+//! large or undecodable) falls back to tonic, which produces the appropriate response.
+//! Invariant: clients see the same behaviour on both paths.
+
+use std::future::Future;
+
+use bytes::{BufMut, Bytes};
+use futures::StreamExt;
+use http::Response;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Incoming;
+use kontiki_proto::etcdserverpb::kv_server::Kv;
+use prost::Message;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use super::Services;
+use super::grpc_metrics::Call;
+use super::reply::{HEAD_BYTES, Reply};
+use crate::state::shared::Encoded;
+
+const ENCODING: &str = "grpc-encoding";
+
+/// One of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FastPath {
+    Range,
+    Put,
+    Txn,
+}
+
+/// What tonic has to answer.
+pub(super) type Unusual = (http::Request<Body>, Call);
+
+impl FastPath {
+    /// Of a request.
+    pub(super) fn of<B>(request: &http::Request<B>) -> Option<Self> {
+        let frequent = match request.uri().path() {
+            "/etcdserverpb.KV/Range" => Self::Range,
+            "/etcdserverpb.KV/Put" => Self::Put,
+            "/etcdserverpb.KV/Txn" => Self::Txn,
+            _ => return None,
+        };
+        (!request.headers().contains_key(ENCODING)).then_some(frequent)
+    }
+
+    /// Answers a request whose message has at most so many bytes.
+    pub(super) async fn answer(
+        self,
+        services: Services,
+        request: http::Request<Incoming>,
+        bytes_max: usize,
+        call: Call,
+    ) -> Result<Response<Reply>, Unusual> {
+        match self {
+            Self::Range => {
+                let range = |asked: Request<_>| async move {
+                    let (message, confirmed) = services.of(&asked).await?.range_encoded(asked.into_inner(), HEAD_BYTES).await?;
+                    Ok((message, confirmed.map(Instant::into_std)))
+                };
+                one(request, bytes_max, call, range).await
+            }
+            Self::Put => {
+                let put = |asked| async move { Ok((framed(services.put(asked).await?.get_ref()), None)) };
+                one(request, bytes_max, call, put).await
+            }
+            Self::Txn => {
+                let txn = |asked| async move { Ok((framed(services.txn(asked).await?.get_ref()), None)) };
+                one(request, bytes_max, call, txn).await
+            }
+        }
+    }
+}
+
+/// A message behind room for its head.
+fn framed(message: &impl Message) -> Encoded {
+    let mut bytes = Vec::with_capacity(HEAD_BYTES + message.encoded_len());
+    bytes.put_bytes(0, HEAD_BYTES);
+    message.encode_raw(&mut bytes);
+    vec![bytes].into()
+}
+
+/// An answer, and when a quorum had confirmed that it may be given, if one was asked.
+type Answer = (Encoded, Option<std::time::Instant>);
+
+async fn one<M, F>(
+    request: http::Request<Incoming>,
+    bytes_max: usize,
+    call: Call,
+    answer: impl FnOnce(Request<M>) -> F,
+) -> Result<Response<Reply>, Unusual>
+where
+    M: Message + Default,
+    F: Future<Output = Result<Answer, Status>>,
+{
+    let (head, body) = request.into_parts();
+    let (message, received) = match read(body, bytes_max).await {
+        Ok(read) => read,
+        Err(body) => return Err((http::Request::from_parts(head, body), call)),
+    };
+    let mut ending = call.ending();
+    let asked = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
+    let answer = answer(asked).await.map(|(message, confirmed)| {
+        ending.confirmed(confirmed);
+        message
+    });
+    ending.end(received, answer.as_ref().map(Encoded::bytes).map_err(Status::code));
+    Ok(answer.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
+}
+
+/// The only message of a body and the bytes that came, or the body as it was if that is unusual.
+async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
+    let (mut pieces, mut received) = (Vec::new(), 0);
+    while received <= HEAD_BYTES + bytes_max
+        && let Some(frame) = body.frame().await
+    {
+        match frame.map(Frame::into_data) {
+            Ok(Ok(data)) => {
+                received += data.len();
+                pieces.push(data);
+            }
+            // Trailers of a request say nothing.
+            Ok(Err(_)) => {}
+            Err(error) => return Err(again(pieces, Some(Status::from_error(Box::new(error))), body)),
+        }
+    }
+    let whole = if let [one] = pieces.as_slice() { one.clone() } else { pieces.concat().into() };
+    let is_usual = whole.split_first_chunk().is_some_and(|([kind, length @ ..], message): (&[u8; HEAD_BYTES], _)| {
+        *kind == 0 && u32::from_be_bytes(*length) as usize == message.len() && message.len() <= bytes_max
+    });
+    if is_usual && let Ok(message) = M::decode(whole.slice(HEAD_BYTES..)) {
+        return Ok((message, received));
+    }
+    Err(again(vec![whole], None, body))
+}
+
+/// A body of which something was read already.
+fn again(read: Vec<Bytes>, error: Option<Status>, rest: Incoming) -> Body {
+    let read = read.into_iter().map(Ok).chain(error.map(Err));
+    let rest = rest.into_data_stream().map(|data| data.map_err(|error| Status::from_error(Box::new(error))));
+    Body::new(StreamBody::new(futures::stream::iter(read).chain(rest).map(|data| data.map(Frame::data))))
+}

@@ -1,0 +1,110 @@
+//! Gauges of a member's status, computed at scrape time and exported under etcd's metric names.
+
+use std::collections::BTreeMap;
+use std::fmt::Error;
+
+use kontiki_proto::etcdserverpb as pb;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use crate::service::{Handle, Options, membership};
+
+/// Looks at a member whenever somebody asks.
+pub(super) struct StatusMetrics(pub(super) Handle);
+
+impl std::fmt::Debug for StatusMetrics {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("StatusMetrics")
+    }
+}
+
+/// Labels and the value that goes with them.
+type Labelled<const N: usize> = ([(&'static str, String); N], i64);
+
+/// A gauge with labels; one without any value is left out.
+fn family<const N: usize>(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    values: impl IntoIterator<Item = Labelled<N>>,
+) -> Result<(), Error> {
+    let mut values = values.into_iter().peekable();
+    if values.peek().is_none() {
+        return Ok(());
+    }
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    values.try_for_each(|(labels, value)| ConstGauge::new(value).encode(family.encode_family(&labels)?))
+}
+
+/// Etcd's feature gates, the stage of each, and whether what it is about is done here.
+fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
+    [
+        ("AllAlpha", "ALPHA", false),
+        ("AllBeta", "BETA", false),
+        ("CompactHashCheck", "ALPHA", options.compaction_check_interval.is_some()),
+        ("InitialCorruptCheck", "ALPHA", options.initial_corrupt_check),
+        ("LeaseCheckpoint", "ALPHA", true),
+        ("LeaseCheckpointPersist", "ALPHA", true),
+        ("SetMemberLocalAddr", "ALPHA", options.peer_address.is_some()),
+        ("StopGRPCServiceOnDefrag", "ALPHA", options.leaves_to_defragment),
+        // A write that only compares copies nothing.
+        ("TxnModeWriteWithSharedBuffer", "BETA", true),
+    ]
+}
+
+impl Collector for StatusMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        let core = &self.0.core;
+        for (name, help, value) in [
+            ("etcd_server_quota_backend_bytes", "Bytes that the state may take", core.options.quota_bytes.cast_signed()),
+            ("etcd_server_is_learner", "Whether this member has no vote", i64::from(self.0.is_learner())),
+            ("etcd_debugging_auth_revision", "Changes of users, roles and permissions", core.state.auth().revision.cast_signed()),
+            ("etcd_debugging_mvcc_keys_total", "Keys that are there", core.state.database().keys()),
+            ("etcd_debugging_mvcc_current_revision", "The last revision", core.state.current_revision()),
+            ("etcd_debugging_mvcc_compact_revision", "The compacted revision", core.state.compacted()),
+        ] {
+            let gauge = ConstGauge::new(value);
+            gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        // As etcd shows it: without the last number, which says nothing of what is served.
+        let cluster = core.state.cluster_version().version;
+        let cluster = cluster.rsplit_once('.').map_or("", |(line, _)| line).to_owned();
+        for (name, help, label, value) in [
+            ("etcd_server_version", "Which version this member serves", "server_version", crate::ETCD_VERSION.to_owned()),
+            ("etcd_server_go_version", "The version of Go: none", "server_go_version", kontiki_metrics::GO_VERSION.to_owned()),
+            ("etcd_cluster_version", "Which version all members serve", "cluster_version", cluster),
+            ("etcd_server_id", "This member's identifier", "server_id", format!("{:x}", core.member_id)),
+        ] {
+            family(&mut encoder, name, help, [([(label, value)], 1)])?;
+        }
+        let stage = |(name, stage, is_done): (&str, &str, bool)| {
+            ([("name", name.to_owned()), ("stage", stage.to_owned())], i64::from(is_done))
+        };
+        let features = features(&core.options).map(stage);
+        family(&mut encoder, "etcd_server_feature_enabled", "Whether what a feature gate is about is done", features)?;
+        let alarm = |(kind, member): (i32, u64)| {
+            let kind = pb::AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+            ([("alarm_type", kind.to_owned()), ("server_id", format!("{member:x}"))], 1)
+        };
+        let alarms = core.state.alarms().into_iter().map(alarm);
+        family(&mut encoder, "etcd_debugging_server_alarms", "Alarms that are raised", alarms)?;
+        self.peers(&mut encoder)
+    }
+}
+
+impl StatusMetrics {
+    /// Who is a member, and who is there.
+    fn peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let core = &self.0.core;
+        let peer = |(remote, is_so): (u64, bool)| {
+            ([("Local", format!("{:x}", core.member_id)), ("Remote", format!("{remote:x}"))], i64::from(is_so))
+        };
+        let mut known: BTreeMap<u64, bool> = core.state.removed().into_iter().map(|id| (id, false)).collect();
+        known.extend(core.state.applied().1.membership().nodes().map(|(id, _)| (*id, true)));
+        family(encoder, "etcd_network_known_peers", "Who is a member, and who was one", known.into_iter().map(peer))?;
+        let there = membership::there(core).into_iter().map(peer);
+        family(encoder, "etcd_network_active_peers", "Who answers this leader, or whether its leader is heard", there)
+    }
+}

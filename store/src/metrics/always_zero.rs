@@ -1,0 +1,57 @@
+//! etcd metrics for events that cannot occur in this store. Dashboards query them anyway, and zero is the correct value.
+//!
+//! There is no v2 store, in which etcd 3.6 still keeps its members. RocksDB has no page tree to rebalance or spill, and keeps the
+//! key index, which etcd has to compact in memory, in its tables. The equivalent of an etcd snapshot is a flush of the state,
+//! which has no marshalling step. No member acts as a proxy: `grpc-proxy` is started separately.
+
+use kontiki_metrics::doubling;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+const GAUGES: [(&str, &str); 5] = [
+    ("etcd_debugging_store_watchers", "Watches of the second API"),
+    ("etcd_grpc_proxy_cache_hits_total", "Answers of a proxy's memory"),
+    ("etcd_grpc_proxy_cache_keys_total", "Keys in a proxy's memory"),
+    ("etcd_grpc_proxy_cache_misses_total", "Questions that a proxy's memory could not answer"),
+    ("etcd_grpc_proxy_watchers_coalescing_total", "Watches that a proxy has joined"),
+];
+
+const COUNTERS: [(&str, &str); 3] = [
+    ("etcd_debugging_store_expires", "Keys of the second API whose time was over"),
+    ("etcd_debugging_store_watch_requests", "Requests of the second API to watch"),
+    ("etcd_grpc_proxy_events_coalescing", "Events that a proxy has joined"),
+];
+
+/// By what was done.
+const ACTIONS: [(&str, &str, &str); 2] = [
+    ("etcd_debugging_store_reads", "Reads of the second API", "get"),
+    ("etcd_debugging_store_writes", "Writes of the second API", "set"),
+];
+
+/// With the first upper bound; all have fourteen of them.
+const HISTOGRAMS: [(&str, &str, f64); 4] = [
+    ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Time of balancing pages", 0.001),
+    ("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Time of spilling pages", 0.001),
+    ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Time of compacting the index in memory", 0.5),
+    ("etcd_debugging_snap_save_marshalling_duration_seconds", "Time of encoding snapshots", 0.001),
+];
+
+/// Adds it to a registry.
+pub fn register(registry: &mut Registry) {
+    for (name, help) in GAUGES {
+        registry.register(name, help, Gauge::<i64>::default());
+    }
+    for (name, help) in COUNTERS {
+        registry.register(name, help, Counter::<u64>::default());
+    }
+    for (name, help, action) in ACTIONS {
+        let family = Family::<[(&str, &str); 1], Counter>::default();
+        drop(family.get_or_create(&[("action", action)]));
+        registry.register(name, help, family);
+    }
+    for (name, help, first) in HISTOGRAMS {
+        registry.register(name, help, doubling(first, 14));
+    }
+}

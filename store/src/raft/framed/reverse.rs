@@ -1,0 +1,65 @@
+//! Reverse connections, on which the dialing side serves requests, for networks that let members connect in one direction only.
+//!
+//! A leader dials its followers anyway, and offers each one an extra connection for requests. A follower that cannot dial its
+//! leader uses it; `service::reachability` detects that case.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Error as IoError;
+use std::sync::Arc;
+
+use kontiki_proto::kontiki::store::v1 as pb;
+use parking_lot::Mutex;
+
+use super::unary::{Answer, Question, Unanswered};
+use super::{Line, Purpose, call, is_there, serve, unary};
+use crate::service::core::Core;
+
+/// What was offered to this member.
+#[derive(Clone, Default)]
+pub struct Offers(Arc<Mutex<Known>>);
+
+#[derive(Default)]
+struct Known {
+    lines: BTreeMap<u64, Line<pb::Answer>>,
+    /// Who cannot be called.
+    wanted: BTreeSet<u64>,
+}
+
+impl Offers {
+    /// A member offers to answer here. One line is enough: whoever finds it in use asks again.
+    pub(super) fn add(&self, member: u64, line: Line<pb::Answer>) {
+        self.0.lock().lines.insert(member, line);
+    }
+
+    /// Whether a member can be called.
+    pub fn note(&self, member: u64, is_callable: bool) {
+        let wanted = &mut self.0.lock().wanted;
+        if is_callable {
+            wanted.remove(&member)
+        } else {
+            wanted.insert(member)
+        };
+    }
+
+    fn take(&self, member: u64) -> Option<Line<pb::Answer>> {
+        let mut known = self.0.lock();
+        let mut line = known.wanted.contains(&member).then(|| known.lines.remove(&member))??;
+        is_there(&mut line).then_some(line)
+    }
+
+    /// Asks a member that cannot be called, if it has offered to be asked.
+    pub async fn ask(&self, member: u64, question: &Question) -> Option<Result<Answer, Unanswered>> {
+        let mut line = self.take(member)?;
+        let answer = unary::on(&mut line, question.clone()).await;
+        if !matches!(answer, Err(Unanswered::Lost(_))) {
+            self.add(member, line);
+        }
+        Some(answer)
+    }
+}
+
+/// Offers a follower to ask, and answers it until one of both ends that.
+pub async fn offer(core: &Core, member: u64, url: &str) -> Result<(), IoError> {
+    let line = call(&core.network, member, url, Purpose::Answers).await?;
+    serve::questions(core, line, None).await
+}

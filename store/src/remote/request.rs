@@ -1,0 +1,164 @@
+//! Sends one request to the cluster: selects the member, retries, and classifies failures.
+//!
+//! Invariant: a mutating request is retried only if the previous attempt certainly had no effect.
+
+use std::{error::Error as _, time::Duration};
+
+use tokio::time::Instant;
+use tonic::{Code, Request, Response, Status, metadata::MetadataValue};
+
+use super::endpoints::{ActiveMember, Endpoints};
+use crate::error::Error;
+
+/// How long a member that was given up may still take to say what became of a change.
+const LAST_WORD: Duration = Duration::from_millis(500);
+
+/// What may be done with a question.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RetryPolicy {
+    /// Whether it may be asked twice.
+    pub(super) repeatable: bool,
+    /// After which time the caller is told that there is no answer.
+    pub(super) deadline: Duration,
+}
+
+/// For what changes nothing. Long lists take their time.
+pub(super) const READ: RetryPolicy = RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
+/// For changes: etcd itself gives up after seven seconds.
+pub(super) const WRITE: RetryPolicy = RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
+
+/// What follows from a failure.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The caller is told.
+    Tell(Error),
+    /// It is another member's turn.
+    AskAnother,
+}
+
+impl Endpoints {
+    /// Asks until there is an answer.
+    pub(super) async fn ask<Q: Clone, A, F>(
+        &self,
+        manner: RetryPolicy,
+        question: Q,
+        send: impl Fn(ActiveMember, Request<Q>) -> F,
+    ) -> Result<A, Error>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let deadline = Instant::now() + manner.deadline;
+        let mut failures = 0;
+        loop {
+            let turn = self.turn();
+            let mut request = Request::new(question.clone());
+            // A member without a leader says so at once, instead of keeping the question.
+            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            let answer = self.attempt(&turn, manner, send(turn.clone(), request));
+            let failure = match tokio::time::timeout_at(deadline, answer).await {
+                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Err(failure)) => failure,
+                Err(_) => return Err(Error::Timeout),
+            };
+            if let Verdict::Tell(error) = verdict(&failure, manner.repeatable) {
+                return Err(error);
+            }
+            tracing::debug!(%failure, "failing over from a store member");
+            self.give_up(&turn);
+            failures += 1;
+            if tokio::time::timeout_at(deadline, tokio::time::sleep(self.pause(failures))).await.is_err() {
+                return Err(Error::NoLeader);
+            }
+        }
+    }
+
+    async fn attempt<A>(
+        &self,
+        turn: &ActiveMember,
+        manner: RetryPolicy,
+        answer: impl Future<Output = Result<Response<A>, Status>>,
+    ) -> Result<Response<A>, Status> {
+        let mut answer = std::pin::pin!(answer);
+        tokio::select! {
+            biased;
+            answer = &mut answer => return answer,
+            () = self.over(turn) => {}
+        }
+        // Others have found that this member is gone. Whether a change was sent shows at once, or never.
+        let patience = if manner.repeatable { Duration::ZERO } else { LAST_WORD };
+        let lost = |_| Err(Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()));
+        tokio::time::timeout(patience, answer).await.unwrap_or_else(lost)
+    }
+}
+
+fn verdict(failure: &Status, repeatable: bool) -> Verdict {
+    if was_not_sent(failure) {
+        return Verdict::AskAnother;
+    }
+    // What has a source was found out on this side: the connection is gone, or what came is no answer.
+    if failure.source().is_some() {
+        return if repeatable { Verdict::AskAnother } else { Verdict::Tell(Error::TimeoutConnectionLost) };
+    }
+    match error(failure) {
+        Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => Verdict::AskAnother,
+        Error::LeaderChanged
+        | Error::Timeout
+        | Error::TimeoutLeaderFailure
+        | Error::TimeoutConnectionLost
+        | Error::TimeoutWaitAppliedIndex
+        | Error::Stopped
+            if repeatable =>
+        {
+            Verdict::AskAnother
+        }
+        error => Verdict::Tell(error),
+    }
+}
+
+/// Whether there was no connection on which a request could have gone out.
+fn was_not_sent(failure: &Status) -> bool {
+    std::iter::successors(failure.source(), |error| (*error).source()).any(|error| error.is::<tonic::ConnectError>())
+}
+
+/// What a member has said.
+pub(super) fn error(failure: &Status) -> Error {
+    match (Error::from_message(failure.message()), failure.code()) {
+        // Beyond its bound for messages a member never comes to look at the request.
+        (Error::Internal(message), Code::ResourceExhausted) if message.contains("larger than max") => Error::RequestTooLarge,
+        (Error::Internal(_), Code::DeadlineExceeded) => Error::Timeout,
+        (error, _) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_is_sent_again_only_if_it_had_no_effect() {
+        let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+        let unreachable = || Status::from_error(tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into());
+        let broken = || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
+        let said = |error: Error| Status::from(error);
+        let tell = Verdict::Tell;
+        for (failure, change, read) in [
+            (unreachable(), Verdict::AskAnother, Verdict::AskAnother),
+            (said(Error::NoLeader), Verdict::AskAnother, Verdict::AskAnother),
+            (broken(), tell(Error::TimeoutConnectionLost), Verdict::AskAnother),
+            (said(Error::Timeout), tell(Error::Timeout), Verdict::AskAnother),
+            (said(Error::Stopped), tell(Error::Stopped), Verdict::AskAnother),
+            (said(Error::Compacted), tell(Error::Compacted), tell(Error::Compacted)),
+            (said(Error::NoSpace), tell(Error::NoSpace), tell(Error::NoSpace)),
+        ] {
+            assert_eq!(verdict(&failure, false), change, "{failure}");
+            assert_eq!(verdict(&failure, true), read, "{failure}");
+        }
+    }
+
+    #[test]
+    fn what_grpc_refuses_has_etcds_name() {
+        let large = Status::resource_exhausted("grpc: received message larger than max (3000000 vs. 2097152)");
+        assert_eq!(error(&large), Error::RequestTooLarge);
+        assert_eq!(error(&Status::deadline_exceeded("context deadline exceeded")), Error::Timeout);
+    }
+}

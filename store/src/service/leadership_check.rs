@@ -1,0 +1,178 @@
+//! Leadership confirmation by a quorum of voters, on which linearizable reads and lease renewals depend.
+//!
+//! A partitioned leader does not know that it has been replaced, but every follower of the new leader has voted for it. If more
+//! than half of the voters report, after an operation started, that their latest vote is for this leader, then no other leader
+//! was elected before it started, and everything acknowledged until then is committed here. This needs no clock and no disk I/O.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use kontiki_proto::kontiki::store::v1 as wire_pb;
+
+use super::core::Core;
+use crate::error::Error;
+use crate::raft::engine::Lead;
+use crate::raft::framed::unary::{Answer, Question};
+use crate::raft::types::{LeaderId, Membership, StoredMembership};
+use crate::raft::wire;
+
+// Aliases that keep the earlier public paths working.
+#[doc(hidden)]
+pub use self::LeaderState as Office;
+#[doc(hidden)]
+pub use self::LeadershipCheck as Canvass;
+
+/// A voter that has not answered by then is asked anew.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A voter that cannot be asked is left alone for so long.
+const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// A leader's view of its term: its ID, commit index and membership.
+pub struct LeaderState {
+    leader: LeaderId,
+    /// The last index that it may have acknowledged.
+    committed: u64,
+    membership: Arc<StoredMembership>,
+}
+
+impl LeaderState {
+    /// Of this member.
+    ///
+    /// # Errors
+    /// It does not lead, or does not know yet what earlier leaders have committed: it does once something of its own is.
+    pub async fn of(core: &Core) -> Result<Self, Error> {
+        let Lead { leader, committed, membership } = core.raft()?.lead().await?;
+        Ok(Self { leader, committed, membership })
+    }
+
+    /// The index that a read has to wait for which began before these members said for whom they had voted last, if that settles it.
+    #[must_use]
+    pub fn confirmed_by(&self, voted: &[(u64, LeaderId)]) -> Option<u64> {
+        let members = voted.iter().filter(|(_, leader)| *leader == self.leader).map(|(member, _)| *member).collect();
+        is_quorum(self.membership.membership(), &members).then_some(self.committed)
+    }
+
+    /// This member's own vote.
+    #[must_use]
+    pub fn own(&self) -> (u64, LeaderId) {
+        (self.leader.node_id, self.leader)
+    }
+}
+
+/// Whether these members are more than half of the voters, in both memberships while one follows the other.
+fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
+    let mut configurations = membership.get_joint_config().iter();
+    configurations.all(|voters| voters.intersection(members).count() * 2 > voters.len())
+}
+
+/// A voter's response, and the round of the request.
+struct VoteResponse {
+    member: u64,
+    round: u64,
+    leader: Option<LeaderId>,
+}
+
+/// Asks all voters, round after round. No voter is asked anything while it owes an answer: one that hangs costs nothing more.
+#[derive(Default)]
+pub struct LeadershipCheck {
+    round: u64,
+    owing: BTreeSet<u64>,
+    answers: FuturesUnordered<BoxFuture<'static, VoteResponse>>,
+}
+
+impl LeadershipCheck {
+    /// The index that reads have to wait for which had begun before this.
+    ///
+    /// # Errors
+    /// This member does not lead, or too few voters say so.
+    pub async fn confirm(&mut self, core: &Arc<Core>) -> Result<u64, Error> {
+        let office = LeaderState::of(core).await?;
+        let mut voted = vec![office.own()];
+        if let Some(index) = office.confirmed_by(&voted) {
+            return Ok(index);
+        }
+        self.round += 1;
+        for member in office.membership.membership().voter_ids().filter(|member| *member != core.member_id) {
+            self.ask(core, member);
+        }
+        while let Some(told) = self.answers.next().await {
+            self.owing.remove(&told.member);
+            if told.round < self.round {
+                // It may have voted for somebody else since.
+                self.ask(core, told.member);
+                continue;
+            }
+            voted.extend(told.leader.map(|leader| (told.member, leader)));
+            if let Some(index) = office.confirmed_by(&voted) {
+                return Ok(index);
+            }
+        }
+        Err(Error::NotLeader)
+    }
+
+    fn ask(&mut self, core: &Arc<Core>, member: u64) {
+        if !self.owing.insert(member) {
+            return;
+        }
+        let (core, round) = (core.clone(), self.round);
+        self.answers.push(Box::pin(async move {
+            let leader = tokio::time::timeout(ANSWER_TIMEOUT, vote_of(&core, member)).await.ok().flatten();
+            if leader.is_none() {
+                tokio::time::sleep(UNREACHABLE_PAUSE).await;
+            }
+            VoteResponse { member, round, leader }
+        }));
+    }
+}
+
+async fn vote_of(core: &Core, member: u64) -> Option<LeaderId> {
+    match core.ask_member(member, Question::Vote(wire_pb::VoteQuestion {})).await {
+        Ok(Answer::Vote(vote)) => Some(wire::to_vote(Some(&vote)).ok()?.leader_id),
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(member = format!("{member:x}"), %error, "cannot get a voter's latest vote");
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: LeaderId = LeaderId { term: 3, node_id: 1 };
+    const NEXT: LeaderId = LeaderId { term: 4, node_id: 2 };
+
+    fn office(configurations: &[&[u64]]) -> LeaderState {
+        let voters = configurations.iter().map(|voters| voters.iter().copied().collect::<BTreeSet<u64>>());
+        let membership = Membership::new_with_defaults(voters.collect(), [1, 2, 3, 4, 5]);
+        LeaderState { leader: OWN, committed: 7, membership: Arc::new(StoredMembership::new(None, membership)) }
+    }
+
+    #[test]
+    fn two_are_a_quorum_of_three_voters_and_not_of_five() {
+        assert_eq!(office(&[&[1]]).confirmed_by(&[(1, OWN)]), Some(7));
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN)]), None);
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
+        assert_eq!(office(&[&[1, 2, 3, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
+        assert_eq!(office(&[&[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
+    }
+
+    #[test]
+    fn who_follows_another_leader_or_does_not_vote_or_speaks_twice_counts_for_nothing() {
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT)]), None);
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT), (3, OWN)]), Some(7));
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (4, OWN)]), None);
+        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (1, OWN)]), None);
+    }
+
+    #[test]
+    fn while_memberships_change_a_quorum_of_both_is_needed() {
+        assert_eq!(office(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
+        assert_eq!(office(&[&[1, 2, 3], &[1, 2, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
+    }
+}

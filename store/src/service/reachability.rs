@@ -1,0 +1,128 @@
+//! Handles networks that let members connect in one direction only.
+//!
+//! A leader dials its followers, and they dial it to forward their clients' writes and to request a read index. A follower that
+//! cannot dial its leader uses a reverse connection that the leader offers. A leader that a quorum could dial earlier but cannot
+//! any more transfers leadership, because it may be cut off from more than its peers.
+
+use std::collections::BTreeMap;
+use std::io::Error as IoError;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::core::Core;
+use super::{membership, read_index};
+use crate::error::Error;
+use crate::raft::framed::reverse::offer;
+use crate::raft::framed::unary::Unanswered;
+
+/// How often a follower calls its leader where its clients give it no reason to, and a leader looks who called.
+const CALL_INTERVAL: Duration = Duration::from_secs(1);
+/// Whoever has not called for so long cannot.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// When each member has called this one last, since this one leads.
+#[derive(Debug, Default)]
+pub struct Callers(Mutex<BTreeMap<u64, Instant>>);
+
+impl Callers {
+    /// A member asks something.
+    pub fn note(&self, member: u64, now: Instant) {
+        self.0.lock().insert(member, now);
+    }
+
+    fn forget(&self) {
+        self.0.lock().clear();
+    }
+
+    /// Whether a quorum of `voters` can no longer call this member, though `others` of them answer it and could do without
+    /// it. Those that never called are no news: where a network lets nobody call, another leader would be no better.
+    fn are_lost(&self, others: &[u64], voters: usize, now: Instant) -> bool {
+        let last = self.0.lock();
+        let is_silent = |member: &&u64| last.get(member).is_some_and(|last| now.saturating_duration_since(*last) > SILENCE_MAX);
+        let left = others.len() + 1 - others.iter().filter(is_silent).count();
+        left * 2 <= voters && others.len() * 2 > voters
+    }
+}
+
+/// Connections on which this leader offers to answer, by member.
+type Offered = BTreeMap<u64, AbortOnDropHandle<Result<(), IoError>>>;
+
+/// Calls whoever leads now and then; where this member does, looks whether the others still call it.
+pub async fn run(core: Arc<Core>) {
+    let mut interval = tokio::time::interval(CALL_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut offered = Offered::new();
+    loop {
+        tokio::select! {
+            _ = interval.tick() => {}
+            () = core.stop.cancelled() => return,
+        }
+        if core.leads() {
+            offer_to_all(&core, &mut offered);
+            lead_only_if_called(&core).await;
+        } else {
+            offered.clear();
+            core.callers.forget();
+            call(&core).await;
+        }
+    }
+}
+
+/// Finds out whether the leader can be called, and whether it still counts this member as one.
+async fn call(core: &Core) {
+    let Some(leader) = core.leader() else { return };
+    let Ok(question) = read_index::question(core).await else { return };
+    let answer = tokio::time::timeout(CALL_INTERVAL, core.ask_by_call(leader, question)).await;
+    if let Ok(Err(Unanswered::Refused(why))) = &answer
+        && *why == Error::MemberRemoved.to_string()
+    {
+        core.removed.cancel();
+    }
+    core.network.offers().note(leader.node_id, matches!(answer, Ok(Ok(_))));
+}
+
+/// Offers every other member to ask here, anew where that has ended.
+fn offer_to_all(core: &Arc<Core>, offered: &mut Offered) {
+    let Ok(membership) = core.membership() else { return };
+    offered.retain(|_, offer| !offer.is_finished());
+    for (member, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
+        offered.entry(*member).or_insert_with(|| {
+            let (core, member, url) = (core.clone(), *member, peer.url().to_owned());
+            AbortOnDropHandle::new(tokio::spawn(async move { offer(&core, member, &url).await }))
+        });
+    }
+}
+
+async fn lead_only_if_called(core: &Core) {
+    let Ok((others, voters)) = membership::answering_voters(core) else { return };
+    if core.callers.are_lost(&others, voters, Instant::now()) {
+        tracing::warn!("the other members respond but can no longer connect to this one; transferring leadership");
+        membership::hand_over(core).await;
+        core.callers.forget();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_is_cut_off_once_a_quorum_no_longer_calls_it() {
+        let (callers, begin) = (Callers::default(), Instant::now());
+        let later = begin + SILENCE_MAX + CALL_INTERVAL;
+        assert!(!callers.are_lost(&[2, 3], 3, later), "nobody ever could");
+        callers.note(2, begin);
+        callers.note(3, begin);
+        assert!(!callers.are_lost(&[2, 3], 3, begin + SILENCE_MAX));
+        assert!(callers.are_lost(&[2, 3], 3, later));
+        callers.note(3, later);
+        assert!(!callers.are_lost(&[2, 3], 3, later), "one of three may be lost");
+        assert!(!callers.are_lost(&[2], 3, later), "the other one needs this one");
+        callers.forget();
+        assert!(!callers.are_lost(&[2, 3], 3, later + SILENCE_MAX * 2));
+    }
+}

@@ -1,0 +1,95 @@
+//! Range scans that visit every key of a range but keep few of them: sorted ranges, comparisons and deletions.
+//!
+//! Keys are streamed one at a time, so a request's memory use does not grow with the size of the values in its range.
+
+use bytes::Bytes;
+use kontiki_proto::etcdserverpb::{self as pb, compare::CompareTarget, range_request::SortTarget};
+use kontiki_proto::mvccpb::KeyValue;
+
+use super::database::{Database, StateError};
+use super::keys::Version;
+use super::view::{self, Copies, Found, Overlay, Wanted};
+use crate::limits::RECENT_EVENTS_BYTES_MAX;
+use crate::mvcc::range::KeyRange;
+use crate::mvcc::{compare, select};
+
+/// What a read has to bring from the database.
+#[must_use]
+pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
+    let by_value = request.sort_target == SortTarget::Value as i32;
+    Wanted { revision, limit: select::scan_limit(request), values: !request.keys_only || by_value }
+}
+
+/// What [`select::finish`] needs for the answer to a range.
+pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest, revision: i64) -> Result<Found, StateError> {
+    let (range, wanted) = (KeyRange::new(&request.key, &request.range_end), wanted(request, revision));
+    if request.count_only || select::is_plain(request) {
+        return view::scan(database, overlay, &range, wanted);
+    }
+    let (mut found, mut copies) = (Found::default(), Copies::default());
+    // With a limit few stay, and each would keep what it shares an allocation with.
+    let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
+    pass(database, overlay, &range, revision, |version| {
+        found.count += 1;
+        if select::admits(request, version.create_revision, version.mod_revision) {
+            found.kvs.push(copied(version, wanted.values, &mut copy));
+            select::thin(request, &mut found.kvs);
+        }
+    })?;
+    Ok(found)
+}
+
+/// Whether a condition holds at a revision.
+pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, revision: i64) -> Result<bool, StateError> {
+    let by_value = condition.target == CompareTarget::Value as i32;
+    let mut so_far = None;
+    pass(database, overlay, &KeyRange::new(&condition.key, &condition.range_end), revision, |version| {
+        let holds = || compare::holds(condition, &[copied(version, by_value, Bytes::copy_from_slice)]);
+        so_far = Some(so_far.unwrap_or(true) && holds());
+    })?;
+    Ok(so_far.unwrap_or_else(|| compare::holds(condition, &[])))
+}
+
+/// The keys that a removal takes. They have their values until those are more than recent history holds.
+pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revision: i64) -> Result<Found, StateError> {
+    let (mut kvs, mut copies, mut bytes) = (Vec::new(), Copies::default(), 0);
+    pass(database, overlay, range, revision, |version| {
+        kvs.push(copied(version, bytes <= RECENT_EVENTS_BYTES_MAX, |bytes| copies.of(bytes)));
+        bytes += version.value.len();
+    })?;
+    Ok(Found { count: kvs.len(), kvs })
+}
+
+fn copied(found: &Version<'_>, with_value: bool, mut copy: impl FnMut(&[u8]) -> Bytes) -> KeyValue {
+    let Version { key, create_revision, mod_revision, version, value, lease } = *found;
+    let (key, value) = (copy(key), if with_value { copy(value) } else { Bytes::new() });
+    KeyValue { key, create_revision, mod_revision, version, value, lease }
+}
+
+/// Calls something for each live key of an interval in their order, whether it is stored or about to be.
+fn pass(
+    database: &Database,
+    overlay: &Overlay,
+    range: &KeyRange,
+    revision: i64,
+    mut call: impl FnMut(&Version<'_>),
+) -> Result<(), StateError> {
+    let mut pending = view::pending_within(overlay, range, revision).peekable();
+    view::visit(database, range, revision, usize::MAX, |stored| {
+        let mut is_replaced = false;
+        while let Some(kv) = pending.next_if(|kv| kv.key.as_ref() <= stored.key) {
+            is_replaced = kv.key == stored.key;
+            if kv.version > 0 {
+                call(&kv.into());
+            }
+        }
+        if !is_replaced {
+            call(stored);
+        }
+    })?;
+    pending.filter(|kv| kv.version > 0).for_each(|kv| call(&kv.into()));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,62 @@
+//! Certificate expiry. The process that presents a certificate logs its expiry, because the other side reports only a rejection.
+
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::UnixTime;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Part of its life in which a certificate should have been renewed.
+const LAST_PART: u64 = 10;
+
+/// How old a certificate is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Age {
+    #[default]
+    Good,
+    Late,
+    Over,
+}
+
+/// When it comes to that, in seconds since the epoch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Validity {
+    late: u64,
+    over: u64,
+}
+
+impl Validity {
+    /// One that cannot be read has no end here: others judge it.
+    pub(super) fn of(identity: &CertifiedKey) -> Self {
+        let parsed = identity.end_entity_cert().ok().and_then(|certificate| X509Certificate::from_der(certificate).ok());
+        let seconds = |time: i64| u64::try_from(time).unwrap_or_default();
+        parsed.map_or(Self { late: u64::MAX, over: u64::MAX }, |(_, parsed)| {
+            let validity = parsed.validity();
+            Self::between(seconds(validity.not_before.timestamp()), seconds(validity.not_after.timestamp()))
+        })
+    }
+
+    fn between(begin: u64, over: u64) -> Self {
+        Self { late: over - over.saturating_sub(begin) / LAST_PART, over }
+    }
+
+    pub(super) fn age(self, now: UnixTime) -> Age {
+        match now.as_secs() {
+            now if now > self.over => Age::Over,
+            now if now >= self.late => Age::Late,
+            _ => Age::Good,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_late_in_the_last_tenth_of_its_life() {
+        let life = Validity::between(1000, 2000);
+        let ages = [1000, 1899, 1900, 2000, 2001].map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
+        assert_eq!(ages, [Age::Good, Age::Good, Age::Late, Age::Late, Age::Over]);
+    }
+}

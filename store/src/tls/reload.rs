@@ -1,0 +1,114 @@
+//! Reloads certificates when their files change, as certificate rotation expects of etcd.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::UnixTime;
+
+use super::expiry::{Age, Validity};
+use super::{TlsError, chain};
+
+/// A chain and its key, as they are in their files at each handshake, for servers and for clients.
+#[derive(Debug)]
+pub struct ReloadingCert {
+    cert: PathBuf,
+    key: PathBuf,
+    provider: Arc<CryptoProvider>,
+    read: Mutex<Read>,
+}
+
+#[derive(Debug)]
+struct Read {
+    /// The files that were read last, whether they were any good or not.
+    files: Option<[Stamp; 2]>,
+    /// The last that were good.
+    identity: Arc<CertifiedKey>,
+    life: Validity,
+    /// How old it was at the last handshake.
+    age: Age,
+}
+
+/// What tells a file from the one that was there before: device, number, length, and when it changed.
+pub type Stamp = (u64, u64, u64, i64, i64);
+
+/// Of the file that is there now.
+#[must_use]
+pub fn stamp(path: &Path) -> Option<Stamp> {
+    let file = fs::metadata(path).ok()?;
+    Some((file.dev(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()))
+}
+
+impl ReloadingCert {
+    /// Reads them for the first time; fails where they are no PEM or do not fit together.
+    pub fn new(cert: PathBuf, key: PathBuf, provider: Arc<CryptoProvider>) -> Result<Arc<Self>, TlsError> {
+        // What changes while it is read is read again.
+        let files = files(&cert, &key);
+        let identity = read(&cert, &key, &provider)?;
+        let read = Read { files, life: Validity::of(&identity), age: Age::Good, identity };
+        Ok(Arc::new(Self { cert, key, provider, read: Mutex::new(read) }))
+    }
+
+    /// What is in the files now. While they do not fit together, as between the writing of one and of the other, what was there before.
+    #[must_use]
+    pub fn now(&self) -> Arc<CertifiedKey> {
+        let files = files(&self.cert, &self.key);
+        let mut last = self.read.lock();
+        if files != last.files {
+            last.files = files;
+            match read(&self.cert, &self.key, &self.provider) {
+                Ok(identity) => {
+                    tracing::info!(cert = %self.cert.display(), "reloaded the certificate after its file changed");
+                    last.life = Validity::of(&identity);
+                    last.identity = identity;
+                }
+                Err(error) => tracing::warn!(
+                    cert = %self.cert.display(), key = %self.key.display(), %error,
+                    "cannot load the changed certificate; keeping the previous one"
+                ),
+            }
+        }
+        let age = last.life.age(UnixTime::now());
+        if std::mem::replace(&mut last.age, age) != age {
+            let cert = self.cert.display();
+            match age {
+                Age::Good => {}
+                Age::Late => tracing::warn!(%cert, "the certificate expires soon: renew it"),
+                Age::Over => tracing::warn!(%cert, "the certificate has expired and will be rejected: renew it"),
+            }
+        }
+        last.identity.clone()
+    }
+}
+
+fn files(cert: &Path, key: &Path) -> Option<[Stamp; 2]> {
+    Some([stamp(cert)?, stamp(key)?])
+}
+
+fn read(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
+    let (chain, private) = chain(cert, key)?;
+    Ok(Arc::new(CertifiedKey::from_der(chain, private, provider)?))
+}
+
+impl ResolvesServerCert for ReloadingCert {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.now())
+    }
+}
+
+impl ResolvesClientCert for ReloadingCert {
+    fn resolve(&self, _root_hint_subjects: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.now())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,362 @@
+//! Tests of a member whose files were corrupted or lost.
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::FutureExt;
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
+use kontiki_store::error::Error;
+use kontiki_store::kv::Kv;
+use kontiki_store::{ClusterState, Options, Service, StartError};
+
+mod common;
+#[path = "common/members.rs"]
+mod members;
+use common::{Running, own_address};
+use members::Cluster;
+
+const DEADLINE: Duration = Duration::from_secs(20);
+const KEYS: usize = 400;
+/// Bits that are flipped in each file, one at a time.
+const FLIPS: usize = 12;
+
+fn options(folder: &Path, ip: std::net::IpAddr) -> Options {
+    let mut options = Options::new("alone", folder.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+    options.initial_cluster = vec![("alone".to_owned(), format!("http://{ip}:2380"))];
+    // So that the log cannot make good what the state has lost.
+    (options.flush_entries, options.keep_entries) = (50, 50);
+    options
+}
+
+/// What a key holds. Nothing compresses it, so that most of a file is values.
+fn value(number: usize) -> Vec<u8> {
+    let mut state = number as u64 + 1;
+    let mut next = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) as u8
+    };
+    (0..200).map(|_| next()).collect()
+}
+
+fn get(number: usize) -> pb::RangeRequest {
+    pb::RangeRequest { key: format!("key-{number:04}").into(), ..Default::default() }
+}
+
+fn put(number: usize) -> pb::PutRequest {
+    pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
+}
+
+/// Waits until no file below a folder is open: a database closes when its last user lets go of it, and changes files until then.
+async fn closed(folder: &Path) {
+    let is_open = || {
+        let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        open.any(|file| file.starts_with(folder))
+    };
+    let waiting = async {
+        while is_open() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, waiting).await.expect("a member that has ended keeps its files");
+}
+
+/// A copy of a member's data, in the place of the copy before.
+fn copy_beside(whole: &Path) -> PathBuf {
+    let to = whole.with_file_name("damaged");
+    if to.exists() {
+        fs::remove_dir_all(&to).unwrap();
+    }
+    copy(whole, &to);
+    to
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let (entry, to) = (entry.as_ref().unwrap().path(), to.join(entry.as_ref().unwrap().file_name()));
+        if entry.is_dir() {
+            copy(&entry, &to);
+        } else {
+            fs::copy(&entry, &to).unwrap();
+        }
+    }
+}
+
+/// The files of the state that say something, below the member's folder.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let within =
+        |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let all = within(&folder.join("state")).into_iter().flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
+    let is_read = |file: &PathBuf| {
+        let name = file.file_name().unwrap().to_string_lossy();
+        name == "CURRENT" || name.starts_with("MANIFEST") || name.ends_with(".sst")
+    };
+    all.filter(is_read).map(|file| file.strip_prefix(folder).unwrap().to_owned()).collect()
+}
+
+/// Those of them that hold keys and values.
+fn tables(folder: &Path) -> Vec<PathBuf> {
+    files(folder).into_iter().filter(|file| file.extension().is_some()).collect()
+}
+
+/// Flips a bit in the middle of the largest table.
+fn damage_a_value(folder: &Path) {
+    // A member that runs may merge tables meanwhile, and remove them.
+    let open = |table: PathBuf| fs::File::options().read(true).write(true).open(folder.join(table)).ok();
+    let table = tables(folder).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
+    let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
+    table.read_exact_at(&mut byte, middle).unwrap();
+    table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
+}
+
+/// Starts a member on damaged files and asks for every key; tells whether the damage was noticed. The files are at rest then.
+async fn notices(folder: &Path, ip: std::net::IpAddr) -> bool {
+    let is_noticed = refuses(folder, ip).await;
+    closed(folder).await;
+    is_noticed
+}
+
+async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
+    let member = match Service::start(options(folder, ip)).await {
+        Ok(handle) => Running(handle),
+        Err(error @ StartError::Listen { .. }) => panic!("the member before has kept its port: {error}"),
+        Err(_) => return true,
+    };
+    if tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().is_err() {
+        return true;
+    }
+    let mut refused = 0;
+    for number in 0..KEYS {
+        // Who is ready has applied everything. Consensus may end at any moment, and each read would wait for it in vain.
+        match member.range(pb::RangeRequest { serializable: true, ..get(number) }).await {
+            Ok(found) => assert_eq!(found.kvs.first().map(|kv| kv.value.to_vec()), Some(value(number)), "a wrong answer"),
+            Err(_) => refused += 1,
+        }
+    }
+    if refused > 0 {
+        tokio::time::timeout(DEADLINE, member.failed()).await.expect("a damaged member goes on");
+    }
+    refused > 0
+}
+
+/// Makes the data of a member that is alone and has all keys.
+async fn fill(folder: &Path, ip: std::net::IpAddr) {
+    let member = Running(Service::start(options(folder, ip)).await.unwrap());
+    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    for number in 0..KEYS {
+        member.put(put(number)).await.unwrap();
+    }
+    member.defragment().await.unwrap();
+    drop(member);
+    closed(folder).await;
+    assert!(!tables(folder).is_empty(), "nothing was written into tables");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let whole = folder.path().join("whole");
+    fill(&whole, ip).await;
+    let mut damaged = PathBuf::new();
+    for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
+        damaged = copy_beside(&whole);
+        fs::remove_file(damaged.join(&lost)).or_else(|_| fs::remove_dir_all(damaged.join(&lost))).unwrap();
+        let left = tables(&damaged);
+        // Whoever goes on has answered for every key.
+        if notices(&damaged, ip).await {
+            assert!(notices(&damaged, ip).await, "{}: whoever watches over it starts it again", lost.display());
+            assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
+        } else {
+            assert!(lost.starts_with("state"), "it has forgotten who it is, or its vote: {}", lost.display());
+        }
+    }
+    let member = Running(Service::start(Options { force_new_cluster: true, ..options(&damaged, ip) }).await.unwrap());
+    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    assert_eq!(member.range(get(0)).await.unwrap().kvs[0].value, value(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_state_is_noticed_and_never_answered_from() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let whole = folder.path().join("whole");
+    fill(&whole, ip).await;
+    let (files, mut noticed) = (files(&whole), 0);
+    for file in &files {
+        let bytes = fs::read(whole.join(file)).unwrap();
+        for flip in 0..FLIPS {
+            let damaged = copy_beside(&whole);
+            let mut changed = bytes.clone();
+            changed[bytes.len() * flip / FLIPS] ^= 1 << (flip % 8);
+            fs::write(damaged.join(file), changed).unwrap();
+            println!("{}: byte {} of {}", file.display(), bytes.len() * flip / FLIPS, bytes.len());
+            let is_noticed = notices(&damaged, ip).await;
+            assert!(!is_noticed || !tables(&damaged).is_empty(), "{}: nothing is left to save", file.display());
+            noticed += usize::from(is_noticed);
+        }
+    }
+    assert!(noticed * 2 > files.len() * FLIPS, "{noticed} of {} flips were noticed", files.len() * FLIPS);
+}
+
+/// Aim: what rots on one disk stays there. Method: the leader has a flipped bit that nobody has read, and a member needs a snapshot.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_carries_no_damage_to_another_member() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader(None).await;
+    let behind = (leader + 1) % 3;
+    cluster.stop_member(behind).await;
+    let mut keys = 0;
+    let writing = async {
+        while keys < KEYS || cluster.members.iter().flatten().any(|member| member.log_begin().unwrap() < 50) {
+            cluster.member(leader).put(put(keys)).await.unwrap();
+            keys += 1;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, writing).await.unwrap();
+    cluster.member(leader).defragment().await.unwrap();
+    let folder = cluster.folder.path().join(format!("m{leader}"));
+    damage_a_value(&folder);
+
+    cluster.start_member(behind).await;
+    let (damaged, revision) = (cluster.member(leader).clone(), cluster.member(leader).revision());
+    let (healed, mut has_ended) = (cluster.member(behind).clone(), false);
+    let healing = async {
+        while healed.revision() < revision {
+            // As its process would. On a busy machine another member may lead meanwhile, and nobody notices anything.
+            if !has_ended && damaged.failed().now_or_never().is_some() {
+                cluster.stop_member(leader).await;
+                has_ended = true;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, healing).await.expect("nobody sends a whole snapshot");
+    for number in 0..keys {
+        let found = healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
+        assert_eq!(found.kvs[0].value, value(number));
+    }
+}
+
+/// RocksDB may come upon damage by itself, at any moment of a start. Method: a member without a quorum does not get ready, and a
+/// read finds the damage meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_waits_for_a_member_that_has_failed_before_it_was_ready() {
+    let mut cluster = Cluster::start(3).await;
+    // Too few for tables to be merged, which would find the damage sooner.
+    for number in 0..KEYS / 4 {
+        cluster.member(0).put(put(number)).await.unwrap();
+    }
+    cluster.member(0).defragment().await.unwrap();
+    for member in 0..3 {
+        cluster.stop_member(member).await;
+    }
+    let damaged = cluster.folder.path().join("m0");
+    closed(&damaged).await;
+    damage_a_value(&damaged);
+    let member = Running(Service::start(options(&damaged, own_address())).await.unwrap());
+    let all = pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
+    member.range(all).await.unwrap_err();
+    tokio::time::timeout(DEADLINE, member.ready()).await.expect("it is neither ready nor has it failed").unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_begins_anew_does_not_take_the_log_that_it_finds_on_another_disk() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let start = |data: &str| {
+        Service::start(Options { log_dir: Some(folder.path().join("log")), ..options(&folder.path().join(data), ip) })
+    };
+    let first = Running(start("first").await.unwrap());
+    tokio::time::timeout(DEADLINE, first.ready()).await.unwrap().unwrap();
+    drop(first);
+    closed(folder.path()).await;
+    assert!(matches!(start("second").await.map(Running), Err(StartError::LogOfAnother(_))));
+    closed(folder.path()).await;
+    let again = Running(start("first").await.unwrap());
+    tokio::time::timeout(DEADLINE, again.ready()).await.unwrap().unwrap();
+}
+
+/// The copy of the log is for etcd's tools alone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_starts_without_a_place_for_the_copy_of_its_log() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    fs::create_dir(folder.path().join("member")).unwrap();
+    fs::write(folder.path().join("member/wal"), "in the way").unwrap();
+    let member = Running(Service::start(Options { transcript: Some(5), ..options(folder.path(), ip) }).await.unwrap());
+    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    member.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_compares_itself_with_others_starts_before_them() {
+    let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
+    let mut options = Options { initial_corrupt_check: true, ..options(folder.path(), ip) };
+    for other in ["second", "third"] {
+        options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
+    }
+    Running(Service::start(options).await.expect("it waits for nobody"));
+}
+
+/// Does something again until it has worked: a leader may change at any moment.
+async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
+    let trying = async {
+        while !has_worked().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(3 * DEADLINE, Box::pin(trying)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    let places = [own_address(), own_address(), own_address(), own_address()];
+    let (name, url) = (|number: usize| format!("m{number}"), |number: usize| format!("http://{}:2380", places[number]));
+    let of = |number: usize, cluster: [usize; 3]| Options {
+        name: name(number),
+        initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
+        // Otherwise no member is added before the others have answered for seconds.
+        strict_reconfig_check: false,
+        ..options(&folder.path().join(name(number)), places[number])
+    };
+    let start = async |options: Options| Running(Box::pin(Service::start(options)).await.unwrap());
+    let first = start(of(0, [0, 1, 2])).await;
+    let others = [start(of(1, [0, 1, 2])).await, start(of(2, [0, 1, 2])).await];
+    // Too few for tables to be merged, which would find the damage sooner.
+    for number in 0..KEYS / 4 {
+        until(async || first.put(put(number)).await.is_ok()).await;
+    }
+    first.defragment().await.unwrap();
+    let (gone, data) = (first.member_id(), folder.path().join(name(0)));
+    drop(first);
+    closed(&data).await;
+    damage_a_value(&data);
+    let all = || pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
+    let damaged = start(of(0, [0, 1, 2])).await;
+    damaged.range(all()).await.unwrap_err();
+    tokio::time::timeout(DEADLINE, damaged.failed()).await.expect("a damaged member goes on");
+    drop(damaged);
+
+    // An answer may be lost: what was done is refused the next time.
+    until(async || others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)).await;
+    until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)).await;
+    until(async || others.iter().all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))).await;
+    let new = start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
+    // Only a voter can lead.
+    until(async || {
+        for member in [&others[0], &others[1], &new] {
+            if member.move_leader(new.member_id()).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    })
+    .await;
+    until(async || new.put(put(KEYS / 4)).await.is_ok()).await;
+    let found: Vec<_> = new.range(all()).await.unwrap().kvs.iter().map(|kv| kv.value.to_vec()).collect();
+    assert_eq!(found, (0..=KEYS / 4).map(value).collect::<Vec<_>>());
+    assert_eq!(new.members().len(), 3);
+}

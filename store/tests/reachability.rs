@@ -1,0 +1,271 @@
+//! Tests that depend on inbound connections: networks that let members connect in one direction only, and the notification of a
+//! removed member.
+#![allow(clippy::unwrap_used)]
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::FutureExt;
+use kontiki_proto::etcdserverpb as pb;
+use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
+use kontiki_store::error::Error;
+use kontiki_store::kv::Kv;
+use kontiki_store::{ClusterState, Options, Service};
+use pb::cluster_client::ClusterClient;
+use pb::maintenance_client::MaintenanceClient;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+mod common;
+use common::{Running, own_address};
+
+/// Several times what it takes to notice, to elect and to write.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Where a member's peers find it. Whoever is on the list is turned away; from whoever comes onto it later nothing passes any
+/// more, in either direction, and nobody is told.
+async fn door(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
+    while let Ok((mut caller, from)) = listener.accept().await {
+        let mut refused = refused.clone();
+        if refused.borrow().contains(&from.ip()) {
+            continue;
+        }
+        tokio::spawn(async move {
+            let closed = async { drop(refused.wait_for(|refused| refused.contains(&from.ip())).await) };
+            let pass = async {
+                let mut called = TcpStream::connect(member).await?;
+                tokio::io::copy_bidirectional(&mut caller, &mut called).await
+            };
+            tokio::select! {
+                biased;
+                () = closed => {}
+                _ = pass => return,
+            }
+            // The caller goes on waiting.
+            std::future::pending::<()>().await;
+        });
+    }
+}
+
+struct Cluster {
+    places: Vec<IpAddr>,
+    doors: Vec<watch::Sender<Vec<IpAddr>>>,
+    members: Vec<Running>,
+    _folder: tempfile::TempDir,
+}
+
+impl Cluster {
+    /// Three members, of whom all doors refuse some from the beginning.
+    async fn start(refused: &[usize]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let name = |member: usize| format!("m{member}");
+        let places: Vec<_> = (0..3).map(|_| own_address()).collect();
+        let at = |port| places.iter().map(move |ip| SocketAddr::new(*ip, port));
+        let refused: Vec<_> = refused.iter().map(|member| places[*member]).collect();
+        let doors: Vec<_> = places.iter().map(|_| watch::Sender::new(refused.clone())).collect();
+        for ((outside, inside), refused) in at(2381).zip(at(2380)).zip(&doors) {
+            tokio::spawn(door(TcpListener::bind(outside).await.unwrap(), inside, refused.subscribe()));
+        }
+        let mut members = Vec::new();
+        for (number, (client, peer)) in at(2379).zip(at(2380)).enumerate() {
+            let mut options = Options::new(&name(number), folder.path().join(name(number)), client, peer);
+            options.initial_cluster = at(2381).enumerate().map(|(other, door)| (name(other), format!("http://{door}"))).collect();
+            options.peer_address = Some(peer.ip());
+            members.push(Running(Service::start(options).await.unwrap()));
+        }
+        Self { places, doors, members, _folder: folder }
+    }
+
+    /// Writes through a member. A write that is under way while the leader changes may be refused.
+    async fn write(&self, member: usize) {
+        let put = || pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+        let writing = async { while self.members[member].put(put()).await.is_err() {} };
+        tokio::time::timeout(DEADLINE, writing).await.unwrap();
+    }
+
+    fn leader(&self, seen_by: usize) -> Option<usize> {
+        let leader = self.members[seen_by].leadership().borrow().leader_id;
+        self.members.iter().position(|member| Some(member.member_id()) == leader)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whom_nobody_can_call_any_more_lets_another_one_lead() {
+    let cluster = Cluster::start(&[]).await;
+    for member in 0..3 {
+        cluster.write(member).await;
+    }
+    let leader = cluster.leader(0).unwrap();
+    cluster.doors[leader].send_replace(cluster.places.clone());
+    let (other, another) = ((leader + 1) % 3, (leader + 2) % 3);
+    let moved = async {
+        let mut leadership = cluster.members[other].leadership();
+        let old = Some(cluster.members[leader].member_id());
+        drop(leadership.wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != old).await.unwrap());
+    };
+    tokio::time::timeout(DEADLINE, moved).await.unwrap();
+    cluster.write(other).await;
+    cluster.write(another).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_can_call_nobody_serves_its_clients() {
+    let cluster = Cluster::start(&[1]).await;
+    cluster.write(1).await;
+    assert!(cluster.leader(1).is_some_and(|leader| leader != 1), "nobody hears it ask for votes");
+    let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
+    let found = tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
+    assert_eq!(found.count, 1);
+}
+
+/// Its own request is under way when it hears.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_goes_hears_of_it_though_the_others_end() {
+    let cluster = Cluster::start(&[]).await;
+    cluster.write(0).await;
+    let leader = cluster.leader(0).unwrap();
+    let (gone, other) = (&cluster.members[(leader + 1) % 3], &cluster.members[(leader + 2) % 3]);
+    let removing = async { while gone.member_change(Change::Remove(gone.member_id())).await.is_err() {} };
+    tokio::time::timeout(DEADLINE, removing).await.unwrap();
+    tokio::join!(cluster.members[leader].shutdown(), other.shutdown());
+    tokio::time::timeout(DEADLINE, gone.removed()).await.unwrap();
+}
+
+/// Somebody has named its address as that of the third member of another cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_does_not_hear_the_leader_of_another_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let [own, first, second] = [own_address(), own_address(), own_address()];
+    let start = async |name: &str, cluster: &[(&str, IpAddr)]| {
+        let place = cluster.iter().find(|(member, _)| *member == name).unwrap().1;
+        let [client, peer] = [2379, 2380].map(|port| SocketAddr::new(place, port));
+        let mut options = Options::new(name, folder.path().join(name), client, peer);
+        let url = |(name, place): &(&str, IpAddr)| ((*name).to_owned(), format!("http://{}", SocketAddr::new(*place, 2380)));
+        options.initial_cluster = cluster.iter().map(url).collect();
+        Running(Service::start(options).await.unwrap())
+    };
+    let write = async |member: &Running, key: &str| {
+        let put = || pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
+        let writing = async { while member.put(put()).await.is_err() {} };
+        tokio::time::timeout(DEADLINE, writing).await.unwrap();
+    };
+    let alone = start("alone", &[("alone", own)]).await;
+    write(&alone, "own").await;
+    let cluster = [("first", first), ("second", second), ("mistake", own)];
+    let (one, _other) = tokio::join!(start("first", &cluster), start("second", &cluster));
+    for number in 0..100 {
+        write(&one, &format!("their-{number}")).await;
+    }
+    write(&alone, "own-too").await;
+    let all = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let found = tokio::time::timeout(DEADLINE, alone.range(all)).await.unwrap().unwrap();
+    let keys: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect();
+    assert_eq!(keys, ["own", "own-too"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
+    let folder = tempfile::tempdir().unwrap();
+    let places = [("a", own_address()), ("b", own_address())];
+    let url = |ip: IpAddr| format!("http://{ip}:2380");
+    let options = |number: usize| {
+        let (name, ip) = places[number];
+        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        options.initial_cluster = places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
+        // So that the first one leads throughout.
+        options.election = (DEADLINE, 2 * DEADLINE);
+        options.strict_reconfig_check = false;
+        options
+    };
+    let removing = async {
+        let a = Running(Service::start(options(0)).await.unwrap());
+        a.ready().await.unwrap();
+        let id = a.member_add(vec![url(places[1].1)], true, 1).await.unwrap().id;
+        let b = Running(Service::start(Options { initial_cluster_state: ClusterState::Existing, ..options(1) }).await.unwrap());
+        b.ready().await.unwrap();
+        while a.member_change(Change::Promote(id)).await != Err(Error::MemberNotLearner) {
+            tokio::task::yield_now().await;
+        }
+        // Once the leader has answered this, it knows who is there and begins a removal at once.
+        while a.member_change(Change::Remove(0)).await != Err(Error::MemberNotFound) {
+            tokio::task::yield_now().await;
+        }
+        drop(a.member_change(Change::Remove(id)).now_or_never());
+        while a.members().len() > 1 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, Box::pin(removing)).await.expect("the member is neither there nor gone");
+}
+
+/// A client's connection to the member at an address.
+async fn channel(ip: IpAddr) -> Channel {
+    Channel::from_shared(format!("http://{ip}:2379")).unwrap().connect().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_called_where_an_update_says_that_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let [first, wrong, right] = [own_address(), own_address(), own_address()];
+    let url = |ip: IpAddr| format!("http://{ip}:2380");
+    let options = |name: &str, ip: IpAddr| {
+        let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        options.initial_cluster = vec![("a".to_owned(), url(first))];
+        // So that the first one leads throughout.
+        options.election = (DEADLINE, 2 * DEADLINE);
+        options
+    };
+    let updating = async {
+        let a = Running(Service::start(options("a", first)).await.unwrap());
+        a.ready().await.unwrap();
+        let id = a.member_add(vec![url(wrong)], true, 1).await.unwrap().id;
+        let mut client = ClusterClient::new(channel(first).await);
+        let update = |id: u64, url: String| pb::MemberUpdateRequest { id, peer_ur_ls: vec![url] };
+        for (request, refusal) in [
+            (update(id, url(first)), Error::PeerUrlExists),
+            (update(id, "nowhere".to_owned()), Error::MemberBadUrls),
+            (update(0, url(right)), Error::MemberNotFound),
+        ] {
+            assert_eq!(client.member_update(request).await.unwrap_err().message(), refusal.to_string());
+        }
+        let members = client.member_update(update(id, url(right))).await.unwrap().into_inner().members;
+        let moved = members.iter().find(|member| member.id == id).unwrap();
+        assert_eq!(moved.peer_ur_ls, [url(right)]);
+        assert!(moved.is_learner);
+        let mut joining = Options { initial_cluster_state: ClusterState::Existing, ..options("b", right) };
+        joining.initial_cluster.push(("b".to_owned(), url(right)));
+        let b = Running(Service::start(joining).await.unwrap());
+        b.ready().await.unwrap();
+        assert_eq!(b.member_id(), id);
+    };
+    tokio::time::timeout(DEADLINE, Box::pin(updating)).await.expect("the leader calls where the member was");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_alone_hands_over_and_only_to_a_member() {
+    let cluster = Cluster::start(&[]).await;
+    let ask = async |member: usize, target_id: u64| {
+        let mut client = MaintenanceClient::new(channel(cluster.places[member]).await);
+        client.move_leader(pb::MoveLeaderRequest { target_id }).await.map(drop).map_err(|status| status.message().to_owned())
+    };
+    let refused = |error: Error| Err::<(), String>(error.to_string());
+    // An election may come between any two questions: then all are asked again.
+    let moving = async {
+        loop {
+            cluster.write(0).await;
+            let Some(leader) = cluster.leader(0) else { continue };
+            let next = (leader + 1) % 3;
+            let id = cluster.members[next].member_id();
+            if ask(next, id).await == refused(Error::NotLeader)
+                && ask(leader, 1).await == refused(Error::BadLeaderTransferee)
+                && ask(leader, id).await.is_ok()
+                && ask(leader, id).await == refused(Error::NotLeader)
+                && ask(next, id).await.is_ok()
+            {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(2 * DEADLINE, Box::pin(moving)).await.expect("leadership does not move as it is asked to");
+}

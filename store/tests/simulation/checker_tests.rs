@@ -1,0 +1,45 @@
+//! Tests of the checks that mutations cover only partly or not at all, with constructed valid and invalid inputs. Each test
+//! panics if its check gives the wrong result.
+
+use std::collections::BTreeMap;
+
+use kontiki_proto::etcdserverpb as pb;
+
+use crate::check::copies;
+use crate::check::past::{self, Look, Past};
+use crate::check::watch::States;
+use crate::history::Entry;
+
+/// Runs all of them.
+pub fn all() {
+    a_wrong_or_wrongly_refused_read_of_the_past_is_found();
+    a_hash_that_differs_is_partial_or_is_missing_is_found();
+    members_that_are_behind_or_down_do_not_agree();
+}
+
+fn a_wrong_or_wrongly_refused_read_of_the_past_is_found() {
+    let holding = |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
+    let states = States::from([(2, holding(7)), (3, holding(7))]);
+    let passes = |revision, found| past::check(&Past { looks: vec![Look { revision, found }], compacted: 3 }, &states).is_ok();
+    assert!(passes(3, holding(7)));
+    assert!(passes(2, None), "it is compacted");
+    assert!(!passes(3, holding(8)), "another value");
+    assert!(!passes(3, Some(BTreeMap::new())), "a key is missing");
+    assert!(!passes(3, None), "the compacted revision itself is still there");
+}
+
+fn a_hash_that_differs_is_partial_or_is_missing_is_found() {
+    let hashed = |hash, hash_revision| Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() });
+    let passes = |third| copies::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
+    assert!(passes(hashed(1, 9)));
+    assert!(!passes(hashed(2, 9)), "another hash");
+    assert!(!passes(hashed(1, 8)), "not of everything");
+    assert!(!passes(None), "no answer");
+}
+
+fn members_that_are_behind_or_down_do_not_agree() {
+    assert_eq!(copies::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
+    assert_eq!(copies::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one is behind");
+    assert_eq!(copies::agreed(&[Some(9), None, Some(9)], 8), None, "one is down");
+    assert_eq!(copies::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all have lost what a client was told");
+}
