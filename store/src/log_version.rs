@@ -35,8 +35,8 @@ impl LogVersion {
 pub enum TooOld {
     /// The cluster has a version that it does not know.
     #[error(
-        "this member is too old for its cluster, which uses log version {cluster}; this build supports up to {own}: start it with a newer \
-         build"
+        "this member is too old for its cluster, which uses log version {cluster}; this build supports up to {own}: \
+         start it with a newer build"
     )]
     Version {
         /// The cluster's.
@@ -46,7 +46,8 @@ pub enum TooOld {
     },
     /// The entry at this index has an operation that it does not know.
     #[error(
-        "this member is too old for entry {0} of its cluster's log, whose operation it does not support: start it with a newer build"
+        "this member is too old for entry {0} of its cluster's log, whose operation it does not support: \
+         start it with a newer build"
     )]
     Operation(u64),
 }

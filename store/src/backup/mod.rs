@@ -108,8 +108,8 @@ pub enum BackupError {
     },
     /// etcd's log is there without its database.
     #[error(
-        "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again and shut it down cleanly, restore a \
-         snapshot, or remove that log to start without its data"
+        "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again and shut it down cleanly, \
+         restore a snapshot, or remove that log to start without its data"
     )]
     NoDatabase(PathBuf),
     /// Members of the old cluster hold different things.
