@@ -1,4 +1,4 @@
-//! Why a request had no result.
+//! The errors that a request can return.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub enum Error {
         message: String,
     },
     /// The server did not answer in time: the request may or may not have taken effect.
-    #[error("{method} {path}: no answer within {deadline:?}")]
+    #[error("{method} {path}: no response within {deadline:?}")]
     Timeout {
         /// HTTP method.
         method: String,
@@ -31,7 +31,7 @@ pub enum Error {
         deadline: Duration,
     },
     /// The answer is not what was asked for.
-    #[error("cannot decode the answer to {path}: {message}")]
+    #[error("cannot decode the response to {path}: {message}")]
     Decode {
         /// Path of the request.
         path: String,

@@ -1,4 +1,4 @@
-//! HTTPS to one or more API servers: the next one is tried when one does not answer.
+//! The HTTPS transport to one or more API servers. It fails over to the next server when one does not respond.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -90,7 +90,7 @@ fn shown(identity: Option<&Arc<dyn ResolvesClientCert>>) -> Option<Arc<Certified
 fn in_time(connecting: Connecting) -> Connecting {
     Box::pin(async move {
         let connected = tokio::time::timeout(HANDSHAKE_DEADLINE, connecting).await;
-        connected.unwrap_or_else(|_| Err(format!("no handshake within {HANDSHAKE_DEADLINE:?}").into()))
+        connected.unwrap_or_else(|_| Err(format!("handshake timed out after {HANDSHAKE_DEADLINE:?}").into()))
     })
 }
 

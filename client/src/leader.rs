@@ -1,11 +1,11 @@
-//! Leadership by a `Lease` object: one of several processes acts, the next takes over when it ends.
+//! Leader election with a `Lease`: one of several processes is active, and another takes over when it stops.
 //!
-//! A candidate believes another's claim until it has not changed for as long as the claim itself says, by
-//! the candidate's own monotonic clock: clocks of different machines are never compared. The holder
-//! stops acting when it could not renew for less than that, so that two never act at once: it acts through
-//! a client that sends nothing from that moment on, whatever is still at work. Where nobody else has led until
-//! it renews after all, as on a machine that was busy for seconds, it goes on with all that it knows.
-//! Where a renewal takes long, the next claim holds for longer: it would be over before its holder knew that it had begun.
+//! A candidate respects another's Lease until it has stayed unchanged for its stated duration, measured on the candidate's own
+//! monotonic clock; clocks of different machines are never compared. The holder stops acting when renewals have failed for a
+//! shorter time than that, so two never act at once: its client sends no requests from then on, even for tasks still running.
+//! If it later renews and no other candidate has led in between, as on a machine that stalled for seconds, it resumes with its
+//! state intact. After a slow renewal the next one claims a longer duration; otherwise the Lease would expire before its holder
+//! learned that the renewal had succeeded.
 //! <https://kubernetes.io/docs/concepts/architecture/leases/>
 
 mod options;
@@ -20,7 +20,7 @@ use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 pub use self::options::LeaderOptions;
-use self::tenure::{OfLeader, Tenure};
+use self::tenure::{FencedTransport, Tenure};
 use crate::{client::Client, error::Error};
 
 /// What a candidate saw of the current claim, and when it first saw it so.
@@ -62,7 +62,7 @@ where
         renewal.spawn(candidate.clone().hold(Arc::clone(&tenure), leading.clone()));
         // A task that was just spawned begins once its parent lets go of the thread.
         tokio::task::yield_now().await;
-        let client = candidate.client.over(|transport| Arc::new(OfLeader { transport, tenure }));
+        let client = candidate.client.over(|transport| Arc::new(FencedTransport { transport, tenure }));
         let work = lead(client, leading.clone());
         tokio::pin!(work);
         let ended = tokio::select! {

@@ -1,20 +1,19 @@
-//! What every component uses to talk to an API server.
+//! The Kubernetes API client that every component uses.
 //!
-//! In: resource keys, names, bodies, patches. Out: decoded objects or typed errors; watches that
-//! resume by themselves; keys that want work; leadership; events. One [`transport::Transport`]
-//! hides whether the server is across the network or in this process.
+//! It provides typed requests and errors, watches that resume automatically, work queues, leader election and event recording.
+//! [`transport::Transport`] hides whether the API server is remote or in this process.
 //!
-//! Invariant: a [`reflector::Reflector`] never goes back in time and never misses a change for
-//! good; what it calls back with is the change from what it said last.
+//! Invariant: a [`reflector::Reflector`] never goes back to an older state and never permanently misses a change; each callback
+//! reports the change relative to the previous one.
 //!
-//! Start at [`client`], then [`reflector`] and [`queue`], which every controller joins.
+//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller combines.
 
 pub mod client;
 pub mod error;
 pub mod events;
-pub mod follow;
 pub mod https;
 pub mod leader;
+pub mod list_watch;
 pub mod metadata;
 pub mod metrics;
 pub mod params;
@@ -26,4 +25,6 @@ pub mod watch;
 
 pub use client::Client;
 pub use error::Error;
+/// Alias of [`list_watch`].
+pub use list_watch as follow;
 pub use params::{DeleteOptions, List, ListMeta, ListParams, Patch, PropagationPolicy};

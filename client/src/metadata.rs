@@ -1,4 +1,4 @@
-//! The metadata of an object's JSON, without a look at what follows it: API servers write it first, and the rest is most of a pod.
+//! Decodes only the metadata of an object's JSON and stops there: API servers write it first, and the rest is most of a pod.
 
 use std::fmt;
 

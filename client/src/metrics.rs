@@ -1,4 +1,4 @@
-//! What is counted and timed of requests and work queues, under client-go's names.
+//! Request and work queue metrics, under client-go's names.
 
 use std::{
     collections::BTreeMap,
@@ -43,8 +43,8 @@ static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<Tally>>>> = LazyLock::n
 
 /// Makes the counters part of a process's `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("rest_client_requests", "Requests to the API server by answer", REQUESTS.clone());
-    registry.register("rest_client_request_duration_seconds", "Time that they take", REQUEST_SECONDS.clone());
+    registry.register("rest_client_requests", "Number of requests to the API server by status code", REQUESTS.clone());
+    registry.register("rest_client_request_duration_seconds", "Request latency in seconds", REQUEST_SECONDS.clone());
     registry.register_collector(Box::new(Queues));
 }
 
@@ -132,10 +132,10 @@ impl Collector for Queues {
         let queues = QUEUES.lock().clone();
         type Part = fn(&Tally) -> &dyn EncodeMetric;
         let parts: [(&str, &str, Part); 4] = [
-            ("workqueue_adds", "Keys that began to want work", |tally| &tally.adds),
-            ("workqueue_retries", "Keys put back after a failure", |tally| &tally.retries),
-            ("workqueue_queue_duration_seconds", "Time until keys are worked on", |tally| &tally.waits),
-            ("workqueue_work_duration_seconds", "Time that work on a key takes", |tally| &tally.work),
+            ("workqueue_adds", "Number of keys added to the work queue", |tally| &tally.adds),
+            ("workqueue_retries", "Number of keys requeued after a failure", |tally| &tally.retries),
+            ("workqueue_queue_duration_seconds", "Seconds a key waits in the work queue", |tally| &tally.waits),
+            ("workqueue_work_duration_seconds", "Seconds spent processing a key", |tally| &tally.work),
         ];
         for (name, help, part) in parts {
             let Some(kind) = queues.values().next().map(|tally| part(tally).metric_type()) else { return Ok(()) };
@@ -146,11 +146,11 @@ impl Collector for Queues {
         }
         type Figure = fn(&Now) -> f64;
         let figures: [(&str, &str, Figure); 3] = [
-            ("workqueue_depth", "Keys that wait", |now| now.depth as f64),
-            ("workqueue_unfinished_work_seconds", "Time that work under way has taken, of all workers together", |now| {
+            ("workqueue_depth", "Current depth of the work queue", |now| now.depth as f64),
+            ("workqueue_unfinished_work_seconds", "Seconds of work in progress, summed over all workers", |now| {
                 now.began.iter().map(|began| began.elapsed().as_secs_f64()).sum()
             }),
-            ("workqueue_longest_running_processor_seconds", "The longest of these times", |now| {
+            ("workqueue_longest_running_processor_seconds", "Seconds the longest running worker has spent on its key", |now| {
                 now.began.iter().map(|began| began.elapsed().as_secs_f64()).fold(0.0, f64::max)
             }),
         ];

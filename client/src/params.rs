@@ -1,4 +1,4 @@
-//! What requests are made of: selectors, patches, deletion options, lists.
+//! Request and response types: selectors, patches, delete options and lists.
 
 use std::fmt::Write;
 

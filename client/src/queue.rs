@@ -1,7 +1,7 @@
-//! A queue of keys that want work, as client-go's work queue: a key is in it once, is never worked
-//! on twice at the same time, and comes back later after a failure.
+//! A work queue like client-go's: a key is queued at most once, is never processed by two workers at the same time, and is
+//! requeued with a backoff after a failure.
 //!
-//! Bounded by the number of distinct keys: adding one that waits already adds nothing.
+//! Its size is bounded by the number of distinct keys: adding a key that is already queued has no effect.
 
 use std::{
     cmp::Reverse,

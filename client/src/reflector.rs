@@ -1,7 +1,7 @@
-//! A local picture of a collection that follows the server.
+//! The reflector: a local cache of a collection, kept up to date by list and watch.
 //!
-//! The picture holds projections: `T` decodes only what its consumer needs. Whoever wants to know
-//! of changes is called back, in order, after the picture has changed; the call must not block.
+//! The cache holds projections: `T` decodes only the fields that its consumer needs. Change callbacks run in order, after the
+//! cache has been updated, and must not block.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     client::Client,
-    follow::{self, Head, Sink},
+    list_watch::{self, Head, Sink},
     metadata,
 };
 
@@ -71,7 +71,7 @@ pub struct ReflectorOptions {
 
 /// A local picture. Cheap to clone.
 pub struct Reflector<T> {
-    picture: Arc<RwLock<Picture<T>>>,
+    picture: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
 }
 
@@ -89,13 +89,13 @@ struct Entry<T> {
 /// Words under which an object is found besides its name.
 pub type Index<T> = fn(&T) -> Vec<String>;
 
-struct Picture<T> {
+struct Cache<T> {
     objects: BTreeMap<ObjectKey, Entry<T>>,
     index: Index<T>,
     words: HashMap<String, BTreeSet<ObjectKey>>,
 }
 
-impl<T> Picture<T> {
+impl<T> Cache<T> {
     fn new(index: Index<T>) -> Self {
         Self { objects: BTreeMap::new(), index, words: HashMap::new() }
     }
@@ -128,7 +128,7 @@ pub struct Prepared<T> {
     client: Client,
     key: ResourceKey,
     options: ReflectorOptions,
-    picture: Arc<RwLock<Picture<T>>>,
+    picture: Arc<RwLock<Cache<T>>>,
     synced: watch::Sender<bool>,
 }
 
@@ -136,8 +136,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
     /// Begins to follow; ends with `cancel`.
     pub fn start(self, on_change: impl Fn(&Change<T>) + Send + Sync + 'static, cancel: CancellationToken) {
         let Self { client, key, options, picture, synced } = self;
-        let painter = Painter { picture, on_change: Box::new(on_change), synced, listed: None };
-        follow::start(client, key, options, painter, cancel);
+        let writer = CacheWriter { picture, on_change: Box::new(on_change), synced, listed: None };
+        list_watch::start(client, key, options, writer, cancel);
     }
 }
 
@@ -158,7 +158,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// An empty picture and what will follow; `index` says under which words objects are found.
     #[must_use]
     pub fn prepare(client: Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> (Self, Prepared<T>) {
-        let picture = Arc::new(RwLock::new(Picture::new(index)));
+        let picture = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
         let prepared = Prepared { client, key, options, picture: Arc::clone(&picture), synced: sender };
         (Self { picture, synced }, prepared)
@@ -167,7 +167,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// A picture that follows nothing, for tests of what reads one.
     #[must_use]
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
-        let mut picture = Picture::new(|_| Vec::new());
+        let mut picture = Cache::new(|_| Vec::new());
         for (key, object) in objects {
             picture.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
         }
@@ -226,16 +226,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
 /// Called after the picture has changed; must not block.
 type OnChange<T> = Box<dyn Fn(&Change<T>) + Send + Sync>;
 
-/// Keeps a picture true to what is heard.
-struct Painter<T> {
-    picture: Arc<RwLock<Picture<T>>>,
+/// Applies list results and watch events to the cache.
+struct CacheWriter<T> {
+    picture: Arc<RwLock<Cache<T>>>,
     on_change: OnChange<T>,
     synced: watch::Sender<bool>,
     /// What a list has named so far, while there is one.
     listed: Option<HashMap<ObjectKey, Entry<T>>>,
 }
 
-impl<T> Painter<T> {
+impl<T> CacheWriter<T> {
     fn apply(&self, key: ObjectKey, entry: Option<Entry<T>>) {
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.object));
         let old = self.picture.write().replace(&key, entry);
@@ -245,7 +245,7 @@ impl<T> Painter<T> {
     }
 }
 
-impl<T: DeserializeOwned + Send + Sync + 'static> Sink for Painter<T> {
+impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     fn begin_list(&mut self) {
         self.listed = Some(HashMap::new());
     }
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn objects_are_found_by_namespace_and_by_word() {
-        let mut picture = Picture::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
+        let mut picture = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
         let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new() });
         for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)] {
             picture.replace(&ObjectKey::new(namespace, name), entry(value));
@@ -314,7 +314,7 @@ mod tests {
     }
     #[test]
     fn a_list_says_what_is_gone_and_what_has_not_changed_is_not_told() {
-        let picture = Arc::new(RwLock::new(Picture::new(|_: &serde_json::Value| Vec::new())));
+        let picture = Arc::new(RwLock::new(Cache::new(|_: &serde_json::Value| Vec::new())));
         let told = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (synced, ready) = watch::channel(false);
         let hear = Arc::clone(&told);
@@ -323,25 +323,25 @@ mod tests {
                 |object: &Option<Arc<serde_json::Value>>| object.as_ref().map_or(String::new(), |it| it["is"].to_string());
             hear.lock().push(format!("{}:{}>{}", change.key, state(&change.old), state(&change.new)));
         });
-        let mut painter = Painter { picture, on_change, synced, listed: None };
+        let mut writer = CacheWriter { picture, on_change, synced, listed: None };
         let object = |name: &str, version: &str, is: u8| {
             serde_json::json!({"metadata": {"name": name, "resourceVersion": version}, "is": is}).to_string().into_bytes()
         };
-        painter.begin_list();
-        painter.put(&object("lost", "1", 0)).unwrap();
+        writer.begin_list();
+        writer.put(&object("lost", "1", 0)).unwrap();
         // The list has failed, and begins again.
-        painter.begin_list();
-        assert_eq!(painter.put(&object("a", "1", 1)).unwrap(), "1");
+        writer.begin_list();
+        assert_eq!(writer.put(&object("a", "1", 1)).unwrap(), "1");
         assert!(told.lock().is_empty() && !*ready.borrow(), "half a list is no news");
-        painter.end_list();
+        writer.end_list();
         assert!(*ready.borrow());
-        painter.put(&object("b", "2", 2)).unwrap();
-        painter.put(&object("c", "3", 3)).unwrap();
-        assert_eq!(painter.delete(&object("b", "4", 2)).unwrap(), "4");
-        assert!(painter.put(b"no JSON").is_err());
-        painter.begin_list();
-        painter.put(&object("c", "3", 3)).unwrap();
-        painter.end_list();
+        writer.put(&object("b", "2", 2)).unwrap();
+        writer.put(&object("c", "3", 3)).unwrap();
+        assert_eq!(writer.delete(&object("b", "4", 2)).unwrap(), "4");
+        assert!(writer.put(b"no JSON").is_err());
+        writer.begin_list();
+        writer.put(&object("c", "3", 3)).unwrap();
+        writer.end_list();
         assert_eq!(*told.lock(), ["a:>1", "b:>2", "c:>3", "b:2>", "a:1>"]);
     }
 }

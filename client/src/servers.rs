@@ -1,7 +1,7 @@
-//! Servers that stand for each other: which one is asked, and when the next one is.
+//! Failover between equivalent API servers: which one gets a request, and when to move to the next.
 //!
-//! In: a request, and a way to send it to an address. Out: an answer. Invariant: a server that says nothing, or that it can do
-//! nothing, is asked again only after all others.
+//! The caller supplies the request and a function that sends it to an address. Invariant: a server that does not respond, or
+//! responds with 5xx or 429, is tried again only after all the others.
 
 use std::{
     future::Future,
@@ -38,11 +38,11 @@ impl Servers {
     pub fn parse(addresses: &[String]) -> Result<Self, Error> {
         let parse = |address: &String| {
             let parsed = address.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
-            parsed.ok_or_else(|| Error::Configuration(format!("server {address:?}: an address is https://HOST:PORT")))
+            parsed.ok_or_else(|| Error::Configuration(format!("server {address:?}: expected https://HOST:PORT")))
         };
         let addresses = addresses.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         if addresses.is_empty() {
-            return Err(Error::Configuration("no API server is named".into()));
+            return Err(Error::Configuration("no API server is configured".into()));
         }
         Ok(Self { addresses, current: AtomicUsize::new(0) })
     }
@@ -65,7 +65,7 @@ impl Servers {
                 return Err(Error::Timeout { method, path, deadline: HEAD_DEADLINE });
             };
             match answer {
-                Ok(response) if !is_at_a_loss(response.status()) => return Ok(response),
+                Ok(response) if !is_unavailable(response.status()) => return Ok(response),
                 Ok(response) => {
                     self.pass_over(server);
                     if server == last || !head.method.is_safe() || response.status() != StatusCode::SERVICE_UNAVAILABLE {
@@ -113,7 +113,7 @@ fn attempt(head: &Parts, uri: Uri, body: &Bytes) -> Request<Bytes> {
 }
 
 /// Whether another server may do better: this one does not find the others, has only begun, or has too much to do.
-fn is_at_a_loss(status: StatusCode) -> bool {
+fn is_unavailable(status: StatusCode) -> bool {
     status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
 

@@ -1,4 +1,4 @@
-//! How a request reaches an API server: over HTTPS, or by a call in this process.
+//! The transport of requests to an API server: HTTPS, or a direct call in this process.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! A watch: frames of one JSON event each, cut out of the body as it arrives.
+//! Watch streams: splits the response body into frames of one JSON event each as it arrives.
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;

@@ -1,4 +1,4 @@
-//! Kubernetes clusters: the way there, and a line about what was measured.
+//! Helpers for Kubernetes clusters: loading a kubeconfig and printing a result line.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub fn configuration(path: &str) -> Result<HttpsConfig> {
         found.cloned().with_context(|| format!("no {name} in {list}"))
     };
     let pem = |value: &Value| -> Result<String> {
-        let bytes = BASE64_STANDARD.decode(value.as_str().context("credentials have to stand in the file itself")?)?;
+        let bytes = BASE64_STANDARD.decode(value.as_str().context("credentials must be embedded in the kubeconfig")?)?;
         Ok(String::from_utf8(bytes)?)
     };
     let context = entry("contexts", &config["current-context"])?;

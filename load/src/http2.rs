@@ -1,7 +1,6 @@
-//! Calls over HTTP/2 with as little of it as servers need: clients share the processors with them, and every microsecond of a
-//! client hides what the server does.
+//! A minimal HTTP/2 client. Clients share the CPUs with the server, so every microsecond spent here distorts the measurement.
 //!
-//! One call is under way at a time. Heads of answers are not read: callers know by the body whether it went well.
+//! One call is in flight at a time. Response headers are not decoded: callers determine success from the body.
 
 use std::io::{Error, ErrorKind};
 use std::ops::Range;
@@ -183,7 +182,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         self.room.copy_within(self.received.clone(), 0);
         self.received = 0..self.received.len();
         match self.stream.read(&mut self.room[self.received.end..]).await? {
-            0 => Err(gone("the server has gone")),
+            0 => Err(gone("the server closed the connection")),
             more => {
                 self.received.end += more;
                 Ok(())
@@ -198,7 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
             let [long, longer, length, kind, flags, stream @ ..] = *head;
             let (length, stream) = (u32::from_be_bytes([0, long, longer, length]) as usize, u32::from_be_bytes(stream));
             if length > FRAME_BYTES_MAX {
-                return Err(gone("the server sends longer frames than it may"));
+                return Err(gone("the server exceeded the maximum frame size"));
             }
             if rest.len() < length {
                 return Ok(None);

@@ -1,7 +1,7 @@
-//! What the programs that make load share: a connection that costs them little, and the way to a Kubernetes cluster.
+//! Code shared by the load generators: a low-overhead HTTP/2 connection, and access to a Kubernetes cluster.
 //!
-//! `store_load` asks any etcd, `api_load` and `pod_load` any Kubernetes API server. `make bench` lets them ask ours and its peers by
-//! turns.
+//! `store_load` targets any etcd; `api_load` and `pod_load` target any Kubernetes API server. `make bench` runs them alternately
+//! against Kontiki and its peers.
 
 pub mod cluster;
 pub mod http2;

@@ -1,4 +1,4 @@
-//! Counters whose names lack the ending `_total`: a few of Kubernetes' are older than that rule.
+//! Counters without the `_total` suffix, for the few Kubernetes metrics that predate that convention.
 
 use std::fmt::Error;
 

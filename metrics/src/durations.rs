@@ -1,4 +1,4 @@
-//! Histograms of what happens with every call: threads fill them without waiting for each other, which those of the library do.
+//! Latency histograms for hot paths. Unlike with prometheus-client's histograms, threads record without blocking each other.
 
 use std::fmt::Error;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Histograms as Kubernetes' and etcd's programs have them: families, and upper bounds that many have in common.
+//! Histogram families, and the bucket bounds that Kubernetes and etcd components commonly use.
 
 use std::hash::Hash;
 

@@ -1,7 +1,7 @@
-//! Metrics as Kubernetes' and etcd's programs serve them.
+//! Metrics in the form that Kubernetes and etcd components serve.
 //!
-//! In: registries. Out: pages in Prometheus' text format, what every process tells of itself, and the kinds of histograms and
-//! counters that several crates have.
+//! Encodes registries in the Prometheus text format, and provides the process metrics and the histogram and counter types that
+//! several crates share.
 
 mod bare;
 mod durations;

@@ -1,4 +1,4 @@
-//! What every process tells of itself under the names that Prometheus' clients have agreed on: memory, processor time, files.
+//! The standard process metrics of Prometheus client libraries: memory, CPU time and file descriptors.
 //! <https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics>
 
 use std::fmt::Error;
@@ -31,16 +31,16 @@ const START_TIME: usize = 19;
 const VIRTUAL_BYTES: usize = 20;
 const RESIDENT_PAGES: usize = 21;
 
-/// Figures of a process; what the system does not tell is missing.
+/// Process statistics; those that the system does not report are omitted.
 #[derive(Debug, Default, PartialEq)]
-struct Figures {
+struct Stats {
     cpu_seconds: f64,
     start_time_seconds: f64,
     virtual_bytes: f64,
     resident_bytes: f64,
 }
 
-impl Figures {
+impl Stats {
     /// Reads `/proc/self/stat` and, for the time at which the machine started, `/proc/stat`.
     fn read(own: &str, machine: &str, ticks: f64, page_bytes: f64) -> Option<Self> {
         let fields: Vec<f64> =
@@ -75,12 +75,12 @@ fn network_bytes(netstat: &str) -> (f64, f64) {
 
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let figures = Figures::now().unwrap_or_default();
+        let stats = Stats::now().unwrap_or_default();
         let (received, sent) = network_bytes(&fs::read_to_string("/proc/self/net/netstat").unwrap_or_default());
         for (name, help, value) in [
-            ("process_cpu_seconds", "Processor time used", figures.cpu_seconds),
-            ("process_network_receive_bytes", "Bytes that came over IP to the process's network", received),
-            ("process_network_transmit_bytes", "Bytes that left over IP from the process's network", sent),
+            ("process_cpu_seconds", "Total CPU time in seconds", stats.cpu_seconds),
+            ("process_network_receive_bytes", "IP bytes received in the process's network namespace", received),
+            ("process_network_transmit_bytes", "IP bytes sent from the process's network namespace", sent),
         ] {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
@@ -89,15 +89,15 @@ impl Collector for Process {
         let limit = |resource| getrlimit(resource).map_or(0, |(soft, _)| soft) as f64;
         let most = limit(Resource::RLIMIT_NOFILE);
         for (name, help, value) in [
-            ("process_start_time_seconds", "When the process started, since 1970", figures.start_time_seconds),
-            ("process_virtual_memory_bytes", "Address space", figures.virtual_bytes),
-            ("process_virtual_memory_max_bytes", "Address space that there may be", limit(Resource::RLIMIT_AS)),
-            ("process_resident_memory_bytes", "Resident memory", figures.resident_bytes),
-            ("process_open_fds", "Open files", open),
-            ("process_max_fds", "Files that may be open", most),
+            ("process_start_time_seconds", "Process start time in seconds since the Unix epoch", stats.start_time_seconds),
+            ("process_virtual_memory_bytes", "Virtual memory size in bytes", stats.virtual_bytes),
+            ("process_virtual_memory_max_bytes", "Maximum virtual memory size in bytes", limit(Resource::RLIMIT_AS)),
+            ("process_resident_memory_bytes", "Resident memory size in bytes", stats.resident_bytes),
+            ("process_open_fds", "Number of open file descriptors", open),
+            ("process_max_fds", "Maximum number of open file descriptors", most),
             // etcd's own names of the same.
-            ("os_fd_used", "Open files", open),
-            ("os_fd_limit", "Files that may be open", most),
+            ("os_fd_used", "Number of open file descriptors", open),
+            ("os_fd_limit", "Maximum number of open file descriptors", most),
         ] {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
@@ -113,15 +113,15 @@ mod tests {
     #[test]
     fn a_process_is_read_as_the_kernel_tells_it() {
         let own = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 4096000 300 1844 1 1";
-        let figures = Figures::read(own, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
-        let expected = Figures {
+        let stats = Stats::read(own, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
+        let expected = Stats {
             cpu_seconds: 3.0,
             start_time_seconds: 1_700_000_010.0,
             virtual_bytes: 4_096_000.0,
             resident_bytes: 1_228_800.0,
         };
-        assert_eq!(figures, Some(expected));
-        assert_eq!(Figures::read("", "", 100.0, 4096.0), None);
+        assert_eq!(stats, Some(expected));
+        assert_eq!(Stats::read("", "", 100.0, 4096.0), None);
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! What dashboards of Go's programs, etcd's and Kubernetes' among them, ask a process for: tasks, threads, memory.
+//! The Go runtime metrics that dashboards for etcd, Kubernetes and other Go programs query: tasks, threads and memory.
 //! <https://pkg.go.dev/github.com/prometheus/client_golang/prometheus/collectors#NewGoCollector>
 //!
-//! The names are Go's, the values are what this process has of their kind: tasks for goroutines, and for the heap what the
-//! kernel counts as the process's own memory, the stacks of threads included. A garbage collector is not there.
+//! The names are Go's and the values are the closest equivalents: async tasks for goroutines, and for the heap the process's
+//! anonymous memory as the kernel counts it, including thread stacks. There is no garbage collector.
 
 use std::fmt::Error;
 use std::fs;
@@ -39,30 +39,30 @@ pub struct Runtime;
 
 /// Of a garbage collector and of an allocator that counts: zero for ever.
 const NEVER: [(&str, &str); 17] = [
-    ("go_gc_duration_seconds_count", "Collections of garbage: none, there is no collector"),
-    ("go_gc_duration_seconds_sum", "Seconds of collections of garbage: none"),
-    ("go_gc_gogc_percent", "Growth of the heap between collections: there are none"),
-    ("go_memstats_buck_hash_sys_bytes", "Memory of the allocator's profile: there is none"),
-    ("go_memstats_gc_sys_bytes", "Memory of the garbage collector: there is none"),
-    ("go_memstats_heap_idle_bytes", "Memory without objects: the allocator gives it back"),
-    ("go_memstats_heap_objects", "Objects, which nobody counts"),
-    ("go_memstats_heap_released_bytes", "Memory that was given back, which nobody counts"),
-    ("go_memstats_last_gc_time_seconds", "The last collection of garbage: there was none"),
-    ("go_memstats_mcache_inuse_bytes", "Memory of Go's caches: there are none"),
-    ("go_memstats_mcache_sys_bytes", "Memory for Go's caches: there are none"),
-    ("go_memstats_mspan_inuse_bytes", "Memory of Go's spans: there are none"),
-    ("go_memstats_mspan_sys_bytes", "Memory for Go's spans: there are none"),
-    ("go_memstats_next_gc_bytes", "The heap at the next collection of garbage: there is none"),
-    ("go_memstats_other_sys_bytes", "Memory of Go's runtime for other things: there is none"),
-    ("go_memstats_stack_inuse_bytes", "Stacks, which are counted with the heap"),
-    ("go_memstats_stack_sys_bytes", "Memory for stacks, which is counted with the heap"),
+    ("go_gc_duration_seconds_count", "Always 0: there is no garbage collector"),
+    ("go_gc_duration_seconds_sum", "Always 0: there is no garbage collector"),
+    ("go_gc_gogc_percent", "Always 0: there is no garbage collector"),
+    ("go_memstats_buck_hash_sys_bytes", "Always 0: there is no allocation profile"),
+    ("go_memstats_gc_sys_bytes", "Always 0: there is no garbage collector"),
+    ("go_memstats_heap_idle_bytes", "Always 0: the allocator releases idle memory"),
+    ("go_memstats_heap_objects", "Always 0: heap objects are not counted"),
+    ("go_memstats_heap_released_bytes", "Always 0: released memory is not counted"),
+    ("go_memstats_last_gc_time_seconds", "Always 0: there is no garbage collector"),
+    ("go_memstats_mcache_inuse_bytes", "Always 0: there is no Go runtime"),
+    ("go_memstats_mcache_sys_bytes", "Always 0: there is no Go runtime"),
+    ("go_memstats_mspan_inuse_bytes", "Always 0: there is no Go runtime"),
+    ("go_memstats_mspan_sys_bytes", "Always 0: there is no Go runtime"),
+    ("go_memstats_next_gc_bytes", "Always 0: there is no garbage collector"),
+    ("go_memstats_other_sys_bytes", "Always 0: there is no Go runtime"),
+    ("go_memstats_stack_inuse_bytes", "Always 0: stacks are counted with the heap"),
+    ("go_memstats_stack_sys_bytes", "Always 0: stacks are counted with the heap"),
 ];
 
 /// The same, of what only grows.
 const NEVER_COUNTED: [(&str, &str); 3] = [
-    ("go_memstats_alloc_bytes", "Bytes that were ever allocated, which nobody counts"),
-    ("go_memstats_frees", "Objects that were freed, which nobody counts"),
-    ("go_memstats_mallocs", "Objects that were allocated, which nobody counts"),
+    ("go_memstats_alloc_bytes", "Always 0: allocated bytes are not counted"),
+    ("go_memstats_frees", "Always 0: frees are not counted"),
+    ("go_memstats_mallocs", "Always 0: allocations are not counted"),
 ];
 
 /// What `/proc/self/status` says; what it does not say is zero.
@@ -93,16 +93,16 @@ impl Collector for Runtime {
         let tasks = TASKS.get().map_or_else(Tasks::default, |count| count());
         let bytes = held.bytes as f64;
         for (name, help, value) in [
-            ("go_goroutines", "Tasks that are there", tasks.alive as f64),
-            ("go_threads", "Threads", held.threads as f64),
-            ("go_sched_gomaxprocs_threads", "Threads that run tasks", tasks.workers as f64),
-            ("go_memstats_alloc_bytes", "Memory of the process's own", bytes),
-            ("go_memstats_heap_alloc_bytes", "Memory of the process's own", bytes),
-            ("go_memstats_heap_inuse_bytes", "Memory of the process's own", bytes),
-            ("go_memstats_heap_sys_bytes", "Memory of the process's own", bytes),
-            ("go_memstats_sys_bytes", "Memory of the process's own", bytes),
+            ("go_goroutines", "Number of live async tasks", tasks.alive as f64),
+            ("go_threads", "Number of OS threads", held.threads as f64),
+            ("go_sched_gomaxprocs_threads", "Number of worker threads that run tasks", tasks.workers as f64),
+            ("go_memstats_alloc_bytes", "Anonymous memory of the process in bytes", bytes),
+            ("go_memstats_heap_alloc_bytes", "Anonymous memory of the process in bytes", bytes),
+            ("go_memstats_heap_inuse_bytes", "Anonymous memory of the process in bytes", bytes),
+            ("go_memstats_heap_sys_bytes", "Anonymous memory of the process in bytes", bytes),
+            ("go_memstats_sys_bytes", "Anonymous memory of the process in bytes", bytes),
             // As Go says that there is no limit.
-            ("go_gc_gomemlimit_bytes", "Limit of the heap: none", i64::MAX as f64),
+            ("go_gc_gomemlimit_bytes", "Heap limit: always unlimited", i64::MAX as f64),
         ] {
             gauge(&mut encoder, name, help, value)?;
         }
@@ -112,12 +112,12 @@ impl Collector for Runtime {
         for (name, help) in NEVER_COUNTED {
             ConstCounter::new(0_u64).encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
-        let help = "Seconds that collections of garbage take: there are none";
+        let help = "Always 0: there is no garbage collector";
         let mut pauses = encoder.encode_descriptor("go_gc_duration_seconds", help, None, MetricType::Gauge)?;
         for quantile in ["0", "0.25", "0.5", "0.75", "1"] {
             ConstGauge::new(0_i64).encode(pauses.encode_family(&[("quantile", quantile)])?)?;
         }
-        let mut version = encoder.encode_descriptor("go_info", "The version of Go: none", None, MetricType::Gauge)?;
+        let mut version = encoder.encode_descriptor("go_info", "Placeholder: there is no Go runtime", None, MetricType::Gauge)?;
         ConstGauge::new(1_i64).encode(version.encode_family(&[("version", GO_VERSION)])?)
     }
 }

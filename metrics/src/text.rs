@@ -1,4 +1,4 @@
-//! Prometheus' text format, which every scraper reads; the library writes OpenMetrics, which differs in a few lines.
+//! The Prometheus text format, which every scraper reads. prometheus-client writes OpenMetrics, which differs in a few lines.
 //! <https://prometheus.io/docs/instrumenting/exposition_formats/#text-based-format>
 
 use std::fmt::Error;

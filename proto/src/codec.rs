@@ -1,8 +1,8 @@
-//! How messages become bytes in gRPC's frames: with buffers of the size that each message needs.
+//! A gRPC codec that sizes each buffer to its message.
 //!
-//! tonic's own codec begins with 8 KB for each message on its way in or out. Most messages are smaller, and what is decoded
-//! keeps its whole buffer alive as long as any of its byte fields lives; a large message outgrows such a buffer again and
-//! again, and is copied each time.
+//! tonic's default codec starts with 8 KB for every message sent or received. Most messages are smaller, and a decoded message
+//! keeps its whole buffer alive as long as any of its byte fields lives. A large message outgrows that buffer repeatedly and is
+//! copied each time.
 
 use std::marker::PhantomData;
 

@@ -1,9 +1,8 @@
-//! The protocol buffers of the etcd v3 API, of Kubernetes' plugins, of Kontiki's own API and of its peers.
+//! Protocol buffers for the etcd v3 API, the Kubernetes plugin APIs, and Kontiki's own API and peer protocol.
 //!
-//! In come the `.proto` files of the folders beside `src/`; out come messages, clients and servers,
-//! one module per package, with `bytes::Bytes` for byte fields so that a value is never copied.
-//! A new package is a new file below `kontiki/` and one more module here.
-//! Invariant: field numbers and names outside `kontiki/` are those of whom they come from, for every library relies on them.
+//! Messages, clients and servers are generated from the `.proto` files in the directories next to `src/`, one module per package.
+//! Byte fields are `bytes::Bytes`, so values are never copied. To add a package, add a file under `kontiki/` and a module here.
+//! Invariant: field numbers and names outside `kontiki/` match upstream, because every client library relies on them.
 
 #![allow(missing_docs)]
 

@@ -1,4 +1,4 @@
-//! Calls to plugins: programs of others on the same machine that speak gRPC over a Unix socket.
+//! Calls to plugins: third-party programs on the same machine that serve gRPC on a Unix socket.
 
 use std::{
     path::{Path, PathBuf},
@@ -51,8 +51,11 @@ pub fn code_name(code: Code) -> String {
     }
 }
 
-/// An error as Kubernetes' users know it from events.
+/// Alias of [`error_message`].
+pub use self::error_message as words;
+
+/// Formats an error as grpc-go does, which is how it appears in Kubernetes events.
 #[must_use]
-pub fn words(status: &Status) -> String {
+pub fn error_message(status: &Status) -> String {
     format!("rpc error: code = {} desc = {}", code_name(status.code()), status.message())
 }

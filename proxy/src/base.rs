@@ -1,4 +1,4 @@
-//! What never changes of the tables for Services: maps, hooks, masquerading. Pure.
+//! The static part of the nftables tables for Services: maps, hooks and masquerading. Pure.
 
 use std::{fmt::Write, net::IpAddr};
 

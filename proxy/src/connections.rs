@@ -1,7 +1,7 @@
-//! Connections to a port of the node, each served by a task of its own.
+//! Accepts connections on a port of the node and serves each in its own task.
 //!
-//! Any pod may open as many as it likes, and the node's kubelet is the same process: each client has a few, and all
-//! together have fewer than there are files.
+//! Any pod can connect, and the kubelet runs in the same process, so connections are limited per client, and their total stays
+//! below the file descriptor limit.
 
 use std::{
     collections::HashMap,
@@ -26,33 +26,33 @@ pub struct Limits {
     pub each: usize,
 }
 
-/// Who has how many connections.
-pub struct Guests {
+/// Counts open connections per client.
+pub struct ConnectionLimiter {
     limits: Limits,
     counts: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A connection's place among them, given back when it ends.
-pub struct Seat {
-    guests: Arc<Guests>,
+/// Counts one connection against the limits until it is dropped.
+pub struct Permit {
+    guests: Arc<ConnectionLimiter>,
     client: IpAddr,
 }
 
-impl Guests {
+impl ConnectionLimiter {
     /// Nobody yet.
     pub fn new(limits: Limits) -> Arc<Self> {
         Arc::new(Self { limits, counts: Mutex::default() })
     }
 
     /// A place for one more connection of a client, if there is one.
-    pub fn seat(self: &Arc<Self>, client: IpAddr) -> Option<Seat> {
+    pub fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
         let mut counts = self.counts.lock();
         let (all, own) = (counts.values().sum::<usize>(), counts.get(&client).copied().unwrap_or(0));
         if all >= self.limits.all || own >= self.limits.each {
             return None;
         }
         counts.insert(client, own + 1);
-        Some(Seat { guests: Arc::clone(self), client })
+        Some(Permit { guests: Arc::clone(self), client })
     }
 
     /// Whether nobody is remembered any more.
@@ -62,7 +62,7 @@ impl Guests {
     }
 }
 
-impl Drop for Seat {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut counts = self.guests.counts.lock();
         let left = counts.remove(&self.client).unwrap_or(0).saturating_sub(1);
@@ -80,13 +80,13 @@ pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     converse: impl Fn(TcpStream, SocketAddr) -> Conversation,
     cancel: CancellationToken,
 ) {
-    let guests = Guests::new(limits);
+    let guests = ConnectionLimiter::new(limits);
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {
         let Ok((stream, from)) = accepted else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
-        let Some(seat) = guests.seat(from.ip()) else { continue };
+        let Some(seat) = guests.acquire(from.ip()) else { continue };
         let conversation = cancel.clone().run_until_cancelled_owned(converse(stream, from));
         tokio::spawn(async move {
             conversation.await;

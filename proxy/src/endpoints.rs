@@ -1,4 +1,4 @@
-//! Where a port of a Service leads on this node: which endpoints take traffic, and which of them are near. Pure.
+//! Selects the endpoints of a Service port for this node: those that can receive traffic, and those close to the node. Pure.
 //!
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/>
 

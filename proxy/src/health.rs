@@ -1,5 +1,5 @@
-//! Health checks of load balancers: for each Service whose outside traffic stays on its node, a port that says
-//! whether this node has endpoints.
+//! Health check node ports for load balancers: for each Service with `externalTrafficPolicy: Local`, a port that reports whether
+//! this node has endpoints.
 //!
 //! <https://kubernetes.io/docs/tasks/access-application-cluster/create-external-load-balancer/>
 
@@ -82,7 +82,7 @@ impl Ports {
                     self.open.insert(*port, (check, cancel));
                 }
                 Err(error) => {
-                    tracing::warn!(port, %error, "cannot open a health check's port; trying again");
+                    tracing::warn!(port, %error, "cannot open a health check node port; retrying");
                 }
             }
         }

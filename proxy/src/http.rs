@@ -1,4 +1,4 @@
-//! A small HTTP server for what is asked now and then: health checks, metrics.
+//! A small HTTP server for infrequent requests: health checks and metrics.
 
 use std::{
     convert::Infallible,
@@ -45,7 +45,7 @@ pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send
             let mut builder = http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(HEAD_DEADLINE).keep_alive(false);
             if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
-                tracing::debug!(%error, "a request broke off");
+                tracing::debug!(%error, "HTTP connection failed");
             }
         }
     };

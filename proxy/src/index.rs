@@ -1,6 +1,6 @@
-//! What the cluster has of Services and endpoints, ready to be asked: by name, by Service, by address.
+//! An index of the cluster's Services and endpoints by name, by Service and by address.
 //!
-//! The reflectors' callbacks keep it; rules and DNS read it. A change costs what it concerns.
+//! Reflector callbacks update it; rule generation and DNS read it. An update touches only the affected entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

@@ -1,11 +1,11 @@
-//! The node's part in the cluster's network: load balancing and network policies in the kernel, and the cluster's DNS server.
+//! Cluster networking on a node: Service load balancing and network policies in the kernel, and the cluster DNS server.
 //!
-//! In: Services, EndpointSlices and NetworkPolicies from reflectors. Out: nftables maps that lead to ready endpoints, chains
-//! that say who may reach a pod, and answers to DNS queries. The ruleset and the answers are pure functions of what was observed.
-//! Invariant: a change touches only the elements that changed, in one transaction.
+//! Reflectors supply Services, EndpointSlices and NetworkPolicies. From these come nftables maps that route to ready endpoints,
+//! chains that filter pod traffic, and DNS responses. The ruleset and the responses are pure functions of the observed state.
+//! Invariant: an update touches only the elements that changed, in one transaction.
 
+mod affinity;
 pub mod base;
-mod clients;
 mod connections;
 pub mod conntrack;
 pub mod dns;
@@ -13,10 +13,10 @@ pub mod endpoints;
 pub mod health;
 mod http;
 pub mod index;
-mod keep;
 pub mod model;
 mod nft;
 pub mod policies;
+mod proxier;
 mod ranges;
 pub mod rules;
 pub mod ruleset;
@@ -84,7 +84,7 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
     let index = Arc::new(RwLock::new(index::Index::default()));
     let status = Arc::new(status::Status::default());
     status::serve(http::everywhere(&options.node_addresses), &status, &cancel).await;
-    let keeper = keep::Keeper::follow(&options, Arc::clone(&index), status, &cancel);
+    let proxier = proxier::Proxier::follow(&options, Arc::clone(&index), status, &cancel);
     let names = dns::server::run(&options, index, &cancel);
-    tokio::join!(keeper.run(&cancel), options.policies.run(&cancel), names);
+    tokio::join!(proxier.run(&cancel), options.policies.run(&cancel), names);
 }

@@ -1,4 +1,4 @@
-//! What the proxy looks at of Services and EndpointSlices.
+//! Projections of Services, EndpointSlices and Nodes: the fields that the proxy reads.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -1,4 +1,4 @@
-//! The way to the kernel: the `nft` program, one transaction a call.
+//! Applies rules to the kernel by running `nft`, one transaction per call.
 
 use std::{process::Stdio, time::Duration};
 
@@ -45,11 +45,11 @@ pub async fn wait(news: &Notify, tables: Vec<String>, chain: &str, looks: &mut I
             match has_rules(table, chain).await {
                 Ok(true) => {}
                 Ok(false) => lost.push(table.clone()),
-                Err(error) => tracing::debug!(%error, "cannot see whether the kernel has our tables"),
+                Err(error) => tracing::debug!(%error, "cannot check whether the nftables tables exist"),
             }
         }
         if !lost.is_empty() {
-            tracing::warn!(?lost, "somebody has taken rules from the kernel; their tables are made anew");
+            tracing::warn!(?lost, "nftables rules were removed externally; rebuilding their tables");
             return lost;
         }
     }
@@ -87,7 +87,7 @@ pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
         }
         child.wait_with_output().await
     };
-    let output = tokio::time::timeout(DEADLINE, run).await.map_err(|_| failed(&"nft does not end"))?;
+    let output = tokio::time::timeout(DEADLINE, run).await.map_err(|_| failed(&"nft timed out"))?;
     let output = output.map_err(|error| failed(&error))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(failed(&text(&output.stderr))) }

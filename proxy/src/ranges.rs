@@ -1,4 +1,4 @@
-//! Address ranges as the kernel's sets take them: none twice, and none within another. Pure.
+//! Normalizes CIDR ranges for nftables sets, which accept neither duplicates nor nested ranges. Pure.
 
 use kontiki_api::cidr::Cidr;
 

@@ -1,8 +1,8 @@
-//! From a Service and its endpoints to what the kernel needs. Pure.
+//! Generates nftables rules from a Service and its endpoints. Pure.
 //!
-//! Most Services are elements alone: the address leads to a chain that all Services with as many endpoints share, and
-//! that chain looks the chosen endpoint up by address and a random number. Only a Service whose clients stay with
-//! their endpoints has chains and sets of its own.
+//! Most Services need only map elements: the address maps to a chain shared by all Services with the same number of endpoints,
+//! and that chain looks up the endpoint by address and a random number. Only a Service with session affinity has its own chains
+//! and sets.
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/>
 
 use std::{net::IpAddr, sync::Arc};
@@ -10,17 +10,18 @@ use std::{net::IpAddr, sync::Arc};
 use kontiki_api::cidr::Cidr;
 
 use crate::{
+    affinity,
     base::{ENDPOINTS, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, mark, word},
-    clients, conntrack,
+    conntrack,
     endpoints::{self, Endpoints, Family, Target},
     model::{Meta, Node, Service, ServicePort, Slice},
     ranges::outermost,
-    ruleset::{Fragment, Right, digest},
+    ruleset::{Fragment, Precedence, digest},
 };
 
-/// What holds for every Service of the node.
+/// Properties of the node that apply to every Service.
 #[derive(Clone, Debug)]
-pub struct Surroundings {
+pub struct NodeContext {
     /// The node.
     pub node: Arc<Node>,
     /// Its addresses.
@@ -33,7 +34,7 @@ pub struct Surroundings {
     pub loopback_load_balancers: Option<Cidr>,
 }
 
-impl Surroundings {
+impl NodeContext {
     fn is_loopback_load_balancer(&self, address: IpAddr) -> bool {
         self.loopback_load_balancers.is_some_and(|range| range.place(address).is_some())
     }
@@ -43,7 +44,7 @@ impl Surroundings {
 pub fn fragment<'a>(
     service: &Service,
     slices: impl Iterator<Item = &'a Arc<Slice>> + Clone,
-    around: &Surroundings,
+    around: &NodeContext,
     family: Family,
 ) -> Fragment {
     let mut fragment = Fragment::default();
@@ -62,7 +63,7 @@ pub fn fragment<'a>(
         let mut writer = Writer { fragment: &mut fragment, service, port, family, around, found: &found };
         addresses.iter().for_each(|address| writer.inside(*address));
         let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
-        external.for_each(|address| writer.named(address, Right::Named));
+        external.for_each(|address| writer.named(address, Precedence::Named));
         for ingress in &service.status.load_balancer.ingress {
             let Some(address) = ingress.ip.parse().ok().filter(is_led) else { continue };
             if around.is_loopback_load_balancer(address) {
@@ -70,7 +71,7 @@ pub fn fragment<'a>(
             } else if ingress.ip_mode == "Proxy" {
                 continue;
             } else {
-                writer.named(address, Right::Balancer);
+                writer.named(address, Precedence::Balancer);
             }
             writer.guard(address);
         }
@@ -89,7 +90,7 @@ struct Writer<'a> {
     service: &'a Service,
     port: &'a ServicePort,
     family: Family,
-    around: &'a Surroundings,
+    around: &'a NodeContext,
     found: &'a Endpoints,
 }
 
@@ -152,7 +153,7 @@ impl Writer<'_> {
     fn loopback_load_balancer(&mut self, address: IpAddr) {
         let found = self.found;
         if !found.cluster.is_empty() {
-            self.fragment.rights.insert(address.to_string(), Right::Balancer);
+            self.fragment.rights.insert(address.to_string(), Precedence::Balancer);
             self.note(Some(address));
             let chain = self.pick(Some(address), &found.cluster, false);
             self.lead(Some(address), &chain);
@@ -160,7 +161,7 @@ impl Writer<'_> {
     }
 
     /// Traffic from outside to an address that may be somebody else's.
-    fn named(&mut self, address: IpAddr, right: Right) {
+    fn named(&mut self, address: IpAddr, right: Precedence) {
         if !self.service.addresses().contains(&address) {
             self.fragment.rights.insert(address.to_string(), right);
         }
@@ -236,7 +237,7 @@ impl Writer<'_> {
         let (mut rules, mut choices) = (Vec::new(), Vec::new());
         for (index, (target, number)) in targets.iter().enumerate() {
             let id = digest(&format!("{own}>{target}:{number}"));
-            let (set, chain) = (format!("{}{id}", clients::PREFIX), format!("endpoint-{id}"));
+            let (set, chain) = (format!("{}{id}", affinity::PREFIX), format!("endpoint-{id}"));
             let definition = format!("type {}; size 65535; flags dynamic,timeout;", address_type(self.family));
             self.fragment.sets.insert(set.clone(), definition);
             let to = if self.family == Family::V4 { format!("{target}:{number}") } else { format!("[{target}]:{number}") };

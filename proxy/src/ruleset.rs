@@ -1,10 +1,9 @@
-//! What the kernel holds, and the shortest way to what it is to hold. Pure.
+//! Tracks the rules that are in the kernel and computes the minimal update to the desired state. Pure.
 //!
-//! A Service is a [`Fragment`]: elements of maps, and for some Services chains and sets of their own. So is a pod that
-//! policies are about. Fragments may share all of these; what several want is there once, and goes with the last of
-//! them. Where two fragments want the same key of a map for different things, the one with the better right has it, and of
-//! equals the one that comes first by name.
-//! A table's base (its maps and hooks) never changes, so that a change costs what it concerns.
+//! Each Service, and each pod that policies select, is a [`Fragment`]: map elements and sometimes its own chains and sets.
+//! Fragments can share all of these; a shared item exists once and is removed with its last user. If two fragments claim the same
+//! map key with different values, the higher [`Precedence`] wins, and ties go to the first by name.
+//! A table's base (its maps and hooks) never changes, so the cost of an update depends only on what changed.
 
 mod script;
 
@@ -25,9 +24,9 @@ use crate::{
 /// A map or set, and the key of an element in it.
 pub type Element = (Cow<'static, str>, String);
 
-/// By what right somebody wants traffic to an address, the best first: any user may name any address.
+/// The strength of a claim on an address, strongest first. Claims can conflict because any user can name any address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Right {
+pub enum Precedence {
     /// It was given to him.
     Own,
     /// A load balancer leads it to him.
@@ -46,7 +45,7 @@ pub struct Fragment {
     /// Elements, with the value of a map's.
     pub elements: BTreeMap<Element, Option<String>>,
     /// Rights to addresses that elements begin with; where nothing is said they are its own.
-    pub rights: BTreeMap<String, Right>,
+    pub rights: BTreeMap<String, Precedence>,
     /// Where traffic that has begun may go on; no rules, but what the kernel must forget when it changes.
     pub targets: Frontends,
 }
@@ -64,19 +63,19 @@ impl Fragment {
     }
 
     /// By what right it wants an element, and with which value.
-    fn wish(&self, element: &Element) -> Option<(Right, &Option<String>)> {
+    fn wish(&self, element: &Element) -> Option<(Precedence, &Option<String>)> {
         let value = self.elements.get(element)?;
         Some((self.right_to(element.1.split(' ').next().unwrap_or_default()), value))
     }
 
-    fn right_to(&self, address: &str) -> Right {
-        self.rights.get(address).copied().unwrap_or(Right::Own)
+    fn right_to(&self, address: &str) -> Precedence {
+        self.rights.get(address).copied().unwrap_or(Precedence::Own)
     }
 
     /// By what right it wants each of its frontends.
-    fn claims(&self) -> impl Iterator<Item = (&Frontend, Right)> {
+    fn claims(&self) -> impl Iterator<Item = (&Frontend, Precedence)> {
         let right = |address: &IpAddr| self.right_to(&address.to_string());
-        self.targets.keys().map(move |frontend| (frontend, frontend.1.as_ref().map_or(Right::Own, right)))
+        self.targets.keys().map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
     }
 }
 
@@ -99,8 +98,8 @@ pub struct State {
     fragments: HashMap<Key, Fragment>,
     chains: HashMap<String, Shared>,
     sets: HashMap<String, usize>,
-    elements: HashMap<Element, BTreeMap<(Right, Key), Option<String>>>,
-    frontends: HashMap<Frontend, BTreeSet<(Right, Key)>>,
+    elements: HashMap<Element, BTreeMap<(Precedence, Key), Option<String>>>,
+    frontends: HashMap<Frontend, BTreeSet<(Precedence, Key)>>,
 }
 
 impl State {
@@ -336,14 +335,14 @@ mod tests {
     fn an_address_is_whose_it_is_and_not_whoevers_name_comes_first() {
         let mut state = State::new("ip kontiki");
         let named = |right| Fragment { rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]), ..fragment("a", "accept") };
-        state.change(vec![(key("a"), named(Right::Named))]);
+        state.change(vec![(key("a"), named(Precedence::Named))]);
         let change = |before: &str, after: &str| {
             let element = |verb, chain| format!("{verb} element services {{ 10.0.0.1 . tcp . 80 : goto {chain} }}");
             [element("delete", before), element("add", after)]
         };
         let has = |script: &str, wanted: [String; 2]| wanted.iter().all(|line| lines(script).contains(line));
         assert!(has(&state.change(vec![(key("z"), fragment("z", "accept"))]), change("a", "z")));
-        assert_eq!(state.change(vec![(key("a"), named(Right::Balancer))]), "");
+        assert_eq!(state.change(vec![(key("a"), named(Precedence::Balancer))]), "");
         assert!(has(&state.change(vec![(key("a"), fragment("a", "accept"))]), change("z", "a")));
         assert!(has(&state.change(vec![(key("a"), Fragment::default())]), change("a", "z")));
         state.change(vec![(key("z"), Fragment::default())]);

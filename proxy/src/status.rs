@@ -1,4 +1,4 @@
-//! What the node's proxy says of itself, where kube-proxy does: health for load balancers that ask every node, and figures.
+//! The proxy's health and metrics endpoints, on kube-proxy's ports. Load balancers that probe every node use the health endpoint.
 //!
 //! <https://kubernetes.io/docs/reference/command-line-tools-reference/kube-proxy/>
 
@@ -96,12 +96,12 @@ impl Status {
 
     fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("kubeproxy");
-        registry.register("sync_proxy_rules_duration_seconds", "Time that writing the rules takes", self.seconds.clone());
+        registry.register("sync_proxy_rules_duration_seconds", "Latency of rule syncs in seconds", self.seconds.clone());
         let queued = self.last_queued.clone();
-        registry.register("sync_proxy_rules_last_queued_timestamp_seconds", "When something last changed", queued);
+        registry.register("sync_proxy_rules_last_queued_timestamp_seconds", "Last time a rule sync was queued", queued);
         let synced = self.last_synced.clone();
-        registry.register("sync_proxy_rules_last_timestamp_seconds", "When the rules were last written", synced);
-        registry.register("sync_proxy_rules_nftables_sync_failures", "Rules that the kernel refused", self.failures.clone());
+        registry.register("sync_proxy_rules_last_timestamp_seconds", "Last time the rules were synced", synced);
+        registry.register("sync_proxy_rules_nftables_sync_failures", "Number of failed nftables syncs", self.failures.clone());
         registry
     }
 }
@@ -159,7 +159,7 @@ pub async fn serve_health(port: u16, cancel: CancellationToken) {
 async fn open(address: SocketAddr, answer: impl Fn(&str) -> Answer + Send + Sync + 'static, cancel: &CancellationToken) {
     match TcpListener::bind(address).await {
         Ok(listener) => drop(tokio::spawn(http::serve(listener, answer, cancel.clone()))),
-        Err(error) => tracing::warn!(%address, %error, "what this node is like is not told there"),
+        Err(error) => tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint"),
     }
 }
 

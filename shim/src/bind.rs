@@ -1,7 +1,7 @@
-//! What libcontainer does not do to a container's files: called by it as a hook, when everything else is mounted.
+//! Filesystem setup that libcontainer does not do. libcontainer runs it as a hook after all other mounts.
 //!
-//! libcontainer makes files in a container's /dev, which must not happen in the node's own; it does not say of single mounts how
-//! later ones are passed on; and it makes no working directory.
+//! libcontainer creates files in a container's /dev, which must not happen in the host's /dev; it does not set propagation on
+//! individual mounts; and it does not create the working directory.
 
 use std::{
     fs::File,
@@ -36,7 +36,7 @@ pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
 
 /// Makes a folder of a container, in its volumes as well, and those above it, where they are missing; `arguments` are the
 /// container's root and the path as the container sees it.
-pub fn make_folder(arguments: &[String]) -> anyhow::Result<()> {
+pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path] = arguments else { bail!("usage: kontiki-shim --make-folder ROOT PATH") };
     let root = Path::new(root);
     if find(root, path).is_ok() {
@@ -101,7 +101,7 @@ mod tests {
         fs::create_dir_all(root.join("volume")).unwrap();
         symlink("/volume", root.join("work")).unwrap();
         symlink("/none", root.join("broken")).unwrap();
-        let make = |path: &str| make_folder(&[root.display().to_string(), path.to_owned()]);
+        let make = |path: &str| create_directory(&[root.display().to_string(), path.to_owned()]);
         for (path, found) in [("/work/a/b", "volume/a/b"), ("/../x", "x"), ("/work", "volume"), ("/new/../y", "y")] {
             make(path).unwrap();
             assert!(root.join(found).is_dir(), "{path}");

@@ -1,6 +1,4 @@
-//! Terminals: libcontainer makes one inside the container and hands its descriptor over a socket.
-//!
-//! In: a connection of the new process. Out: the terminal's descriptor.
+//! The console socket: libcontainer creates a terminal inside the container, and the new process sends its file descriptor here.
 
 use std::{
     fs, io,
@@ -43,7 +41,7 @@ impl Console {
         stream.set_nonblocking(true)?;
         let mut descriptors = Vec::new();
         frame::receive(&stream, &mut Vec::new(), &mut descriptors)?;
-        descriptors.pop().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no terminal came"))
+        descriptors.pop().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no terminal descriptor was received"))
     }
 }
 

@@ -1,7 +1,7 @@
-//! The containers of this pod, from start to end.
+//! The lifecycle of this pod's containers, from start to exit.
 //!
-//! In: output that is ready, processes that have ended. Out: log entries and status files. A container's
-//! status file says that it has ended only after all its output is in the log.
+//! Turns container output and process exits into log entries and status files. A container's status file reports its exit only
+//! after all its output is in the log.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +49,7 @@ impl Containers {
     /// Creates and starts one; the error is for the user.
     pub fn start(&mut self, request: StartContainer) -> Result<(), String> {
         if self.0.contains_key(&request.id) {
-            return Err("the container has been started before".to_owned());
+            return Err("the container was already started".to_owned());
         }
         let log = open_log(&request.log_path)?;
         let launched = launch::launch(&request)?;

@@ -1,7 +1,7 @@
-//! Commands in a running container.
+//! Executes a command in a running container.
 //!
-//! In: the command, the container's bundle, descriptors for its streams. Out: its process, and its terminal
-//! if it has one.
+//! Takes the command, the container's bundle and the file descriptors of its streams; returns the process and its terminal, if
+//! it has one.
 
 use std::{
     error::Error,
@@ -56,7 +56,7 @@ fn build(
     let mut descriptors = descriptors.into_iter();
     let input = if request.stdin { descriptors.next() } else { Some(File::open("/dev/null")?.into()) };
     let (Some(input), Some(output), Some(errors)) = (input, descriptors.next(), descriptors.next()) else {
-        return Err("descriptors are missing".into());
+        return Err("file descriptors are missing".into());
     };
     let builder = builder.with_stdin(input).with_stdout(output).with_stderr(errors);
     let pid = builder.as_tenant().with_process(Some(PROCESS)).build()?;

@@ -1,6 +1,6 @@
-//! The last steps in a container's process: find the program, put signals right, bind it to its filter, become it.
+//! The final steps in a container process: find the executable, reset signals, install the seccomp filter and call `exec`.
 //!
-//! In: the OCI process. Out: never back on success; on failure words that a user of other runtimes knows.
+//! Takes the OCI process and does not return on success. Error messages match those of other container runtimes.
 
 use std::{
     convert::Infallible,
@@ -34,7 +34,7 @@ impl Executor for ShimExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         inherit_default_signals();
         if let Some(identity) = &self.identity {
-            let refused = |error| ExecutorError::Execution(format!("cannot enter the pod's users: {error:#}").into());
+            let refused = |error| ExecutorError::Execution(format!("cannot enter the pod's user namespace: {error:#}").into());
             identity.assume(self.filter.as_ref()).map_err(refused)?;
         } else if let Some(filter) = &self.filter {
             let refused = |errno| ExecutorError::Execution(format!("cannot install the seccomp filter: {errno}").into());

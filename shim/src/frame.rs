@@ -1,7 +1,6 @@
-//! Frames: a length in four bytes, least first, then JSON; descriptors travel beside the first byte.
+//! Framing for the shim's socket: a four-byte little-endian length, then JSON. File descriptors are sent with the first byte.
 //!
-//! In: values to send. Out: bytes, and values again. A frame longer than [`FRAME_BYTES_MAX`] is refused
-//! before anything is allocated for it.
+//! A frame longer than [`FRAME_BYTES_MAX`] is rejected before any memory is allocated for it.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},

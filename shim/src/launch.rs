@@ -1,6 +1,6 @@
-//! Containers by libcontainer: create and start in one step.
+//! Creates and starts a container with libcontainer in one step.
 //!
-//! In: a bundle. Out: the first process and the descriptors of its output.
+//! Takes a bundle; returns the init process and the file descriptors of its output.
 
 use std::{
     error::Error,

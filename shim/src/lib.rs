@@ -1,8 +1,7 @@
-//! What the kubelet and the shim say to each other.
+//! The protocol between the kubelet and the shim.
 //!
-//! In: requests of one kubelet over a Unix socket. Out: replies, and events of containers that end.
-//! The shim itself is the program of this crate; this library holds only the words, so that the
-//! kubelet never links the code that clones processes.
+//! One kubelet sends requests over a Unix socket and receives replies and container exit events. The shim itself is this crate's
+//! binary; the library holds only the protocol, so the kubelet never links the code that clones processes.
 
 pub mod frame;
 pub mod protocol;

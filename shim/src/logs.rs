@@ -1,7 +1,7 @@
 //! Container logs in CRI format: `2026-01-02T03:04:05.000000000Z stdout F line`.
 //!
-//! In: bytes of one stream as they come. Out: whole lines marked `F`, and pieces of lines that are longer
-//! than [`PIECE_BYTES_MAX`] marked `P`. Every byte is kept, in order.
+//! Splits the bytes of one stream into full lines, tagged `F`, and partial chunks of lines longer than [`PIECE_BYTES_MAX`],
+//! tagged `P`. Every byte is preserved, in order.
 
 use jiff::Timestamp;
 

@@ -1,10 +1,10 @@
-//! The shim: one per pod, parent of its containers.
+//! The shim: one process per pod, the parent of its containers.
 //!
-//! In: a sandbox's folder with its settings, then requests over `shim.sock` in it. Out: containers, their
-//! logs in CRI format, and for each a status file that is on disk once the container has ended.
-//! Invariants: one thread only, because libcontainer clones and goes on in Rust; only this process reaps;
-//! the pod's network, IPC and UTS namespaces are its own, so that they live exactly as long as it does.
-//! It outlives the kubelet, which finds it again by the socket.
+//! It reads its settings from the sandbox directory and serves requests on `shim.sock` there. It runs the containers, writes
+//! their logs in CRI format, and writes a status file for each that is on disk once the container has exited.
+//! Invariants: it is single-threaded, because libcontainer keeps running Rust code after `clone`; only this process reaps; and it
+//! holds the pod's network, IPC and UTS namespaces, so they live exactly as long as it does.
+//! It outlives the kubelet, which reconnects through the socket.
 
 mod bind;
 mod console;
@@ -45,7 +45,7 @@ fn run() -> anyhow::Result<()> {
     match first.to_str() {
         Some("--bind") => return bind::run(&rest),
         Some("--propagate") => return bind::propagate(&rest),
-        Some("--make-folder") => return bind::make_folder(&rest),
+        Some("--make-folder") => return bind::create_directory(&rest),
         _ => {}
     }
     let directory = PathBuf::from(first);

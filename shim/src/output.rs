@@ -1,7 +1,6 @@
-//! One stream of a container: into its log, and to whoever is attached.
+//! Copies one output stream of a container to its log and to attached clients.
 //!
-//! In: what the container writes. Out: log entries, and a copy for each client. A client that reads slowly holds the stream up,
-//! as a terminal does: nothing is lost on its way, and no more than one piece of it is kept here.
+//! A slow client applies backpressure to the stream, as a terminal does: no output is lost, and at most one chunk is buffered.
 
 use std::{
     fs::File,

@@ -1,7 +1,7 @@
-//! The first process of a pod whose containers share their processes: it reaps what they leave.
+//! The pause process: PID 1 of a pod with a shared process namespace. It reaps orphaned processes.
 //!
-//! In: the namespaces to make. Out: a process in them that lives as long as the shim does.
-//! Invariant: containers that may trace others find nothing of the node in it, neither files nor rights.
+//! It starts in the requested new namespaces and lives as long as the shim.
+//! Invariant: a container that may trace other processes gains neither files nor privileges of the node through it.
 
 use std::{fs::File, io::Read};
 

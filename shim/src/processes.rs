@@ -1,5 +1,5 @@
-//! Signals and ends of processes, by numbers: nix knows no real-time signal, and has forgotten a process by the time that it
-//! says so of the one that ended it.
+//! Sends signals and reaps processes using raw signal numbers. nix does not support real-time signals: for a process killed by
+//! one, it returns an error after the process has already been reaped.
 
 use nix::{errno::Errno, libc, unistd::Pid};
 

@@ -1,7 +1,7 @@
-//! Requests, replies and the files that a shim reads and leaves.
+//! Requests, replies, and the files that a shim reads and writes.
 //!
-//! One connection carries one request at a time. [`Request::Exec`] is answered twice, at the start
-//! and at the end of the command; after [`Request::Watch`] come events until one side hangs up.
+//! A connection carries one request at a time. [`Request::Exec`] gets two replies, when the command starts and when it exits;
+//! [`Request::Watch`] is followed by events until either side disconnects.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

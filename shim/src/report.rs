@@ -1,7 +1,7 @@
-//! What libcontainer says when it fails, kept for the user.
+//! Captures libcontainer's error logs for the user.
 //!
-//! In: error events of libcontainer, most of them from the cloned child, whose returned errors lose their
-//! causes on the way. Out: lines in `shim.log`, and the details of the operation at hand for its reply.
+//! Most come from the cloned child, whose returned errors lose their causes. They are appended to `shim.log`, and those of the
+//! current operation supply the details for its reply.
 
 use std::{
     fmt::{Debug, Write as _},

@@ -1,6 +1,6 @@
-//! Makes this process the pod's sandbox.
+//! Turns this process into the pod's sandbox.
 //!
-//! In: the settings file. Out: a session, namespaces and a host name of its own; orphans come here.
+//! Following the settings file, it creates a session and namespaces, sets the host name, and becomes the subreaper for orphans.
 
 use std::{
     fs,
@@ -42,11 +42,13 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     reset_oom_score();
     leave_batch_policy();
     let pause = match settings.first_user {
-        Some(first) => users::enter(first, namespaces, settings.share_processes).context("cannot give the pod its own users")?,
+        Some(first) => {
+            users::enter(first, namespaces, settings.share_processes).context("cannot create the pod's user namespace")?
+        }
         None => {
-            unshare(namespaces).context("cannot make the pod's namespaces")?;
+            unshare(namespaces).context("cannot create the pod's namespaces")?;
             let start = || pause::start(CloneFlags::CLONE_NEWPID, None);
-            settings.share_processes.then(start).transpose().context("cannot make the pod's PID namespace")?
+            settings.share_processes.then(start).transpose().context("cannot create the pod's PID namespace")?
         }
     };
     if !settings.host_network {
@@ -67,7 +69,8 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
 pub fn keep(namespace: &Path, file: &str) -> anyhow::Result<()> {
     fs::File::create(file)?;
     let nothing = None::<&str>;
-    mount(Some(namespace), file, nothing, MsFlags::MS_BIND, nothing).with_context(|| format!("cannot keep the namespace {file}"))
+    mount(Some(namespace), file, nothing, MsFlags::MS_BIND, nothing)
+        .with_context(|| format!("cannot bind-mount the namespace {file}"))
 }
 
 /// Lets who is not root do what harms nobody else in this network.
@@ -79,7 +82,7 @@ fn open_network() {
 }
 
 fn set_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
-    let path = sysctl_path(name).with_context(|| format!("sysctl {name} has no valid name"))?;
+    let path = sysctl_path(name).with_context(|| format!("invalid sysctl name {name}"))?;
     fs::write(&path, value).with_context(|| format!("cannot set sysctl {name}"))
 }
 

@@ -1,6 +1,6 @@
-//! The one loop of the shim: socket, ends of processes, output of containers.
+//! The shim's event loop: the socket, process exits and container output.
 //!
-//! In: connections of root. Out: replies. Nothing here waits except `poll`.
+//! It serves connections from root. Nothing here blocks except `poll`.
 
 use std::{
     collections::BTreeMap,
@@ -102,7 +102,7 @@ impl Server {
                 match source {
                     Source::Listener => self.accept(),
                     Source::Signals => self.reap(),
-                    Source::Connection(number) => self.hear(number, closed),
+                    Source::Connection(number) => self.receive(number, closed),
                     Source::Output(id, index) => self.containers.pump(&id, index),
                 }
             }
@@ -154,7 +154,7 @@ impl Server {
     }
 
     /// Reads from a connection and does what it asks; drops it at its end or when it makes no sense.
-    fn hear(&mut self, number: u64, closed: bool) {
+    fn receive(&mut self, number: u64, closed: bool) {
         let Some(connection) = self.connections.get_mut(&number) else {
             return;
         };
@@ -171,7 +171,7 @@ impl Server {
             Ok(None) => {}
             Ok(Some(request)) => self.answer(number, request),
             Err(error) => {
-                eprintln!("cannot understand a request: {error}");
+                eprintln!("cannot parse a request: {error}");
                 self.hang_up(number);
             }
         }

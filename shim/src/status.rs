@@ -1,6 +1,6 @@
-//! How a container's end is told and kept.
+//! Determines and persists a container's exit status.
 //!
-//! In: what wait(2) and the memory cgroup say. Out: Kubernetes' words, in a file that survives a power cut.
+//! Converts the result of wait(2) and the memory cgroup's OOM count to Kubernetes' terms, in a file that survives a power loss.
 
 use std::{
     fs::{self, File},

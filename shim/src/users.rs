@@ -1,8 +1,8 @@
-//! Users of a pod's own: root in its containers is nobody on the node.
+//! User namespaces for pods: root in the pod's containers is unprivileged on the node.
 //!
-//! In: the first of the node's users that are the pod's. Out: namespaces that belong to a user namespace with these users alone.
-//! This process is in them, but stays the node's root: it has to do what no other may. Containers are led into the user namespace
-//! by libcontainer, which forgets it for commands that are run in them: those enter it here, in their last moment.
+//! Given the pod's first host UID, creates namespaces owned by a user namespace that maps only the pod's range. The shim joins
+//! them but remains root on the node, because it performs privileged operations. libcontainer moves containers into the user
+//! namespace but omits this for commands executed in them; those enter it here, just before `exec`.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/user-namespaces/>
 

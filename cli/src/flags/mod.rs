@@ -1,7 +1,7 @@
-//! The flags of programs that somebody else has named: etcd's and kube-apiserver's.
+//! Flag tables for the commands that accept another program's flags: etcd's and kube-apiserver's.
 //!
-//! In come a program's [`Table`], its arguments and its environment; out come [`Settings`], or every mistake. A flag is
-//! honoured, or satisfied by what Kontiki does anyway, or refused with a sentence; none is ignored.
+//! A program's [`Table`], arguments and environment yield [`Settings`] or a list of all errors. A flag is honoured, satisfied by
+//! what Kontiki always does, or refused with a reason; no flag is silently ignored.
 
 mod settings;
 
@@ -36,9 +36,9 @@ pub enum Kind {
     OneOf(&'static [&'static str]),
 }
 
-/// What becomes of a flag.
+/// The support status of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Support {
     /// It does what it does in the program that it comes from.
     Honoured,
     /// Any value is accepted; this is why its purpose is met.
@@ -56,15 +56,15 @@ pub struct Flag {
     pub kind: Kind,
     /// The default.
     pub default: &'static str,
-    /// What becomes of it.
-    pub fate: Fate,
+    /// Its support status.
+    pub support: Support,
     /// For `--help`.
     pub help: &'static str,
 }
 
 /// A row of a table.
-pub const fn flag(name: &'static str, kind: Kind, default: &'static str, fate: Fate, help: &'static str) -> Flag {
-    Flag { name, kind, default, fate, help }
+pub const fn flag(name: &'static str, kind: Kind, default: &'static str, support: Support, help: &'static str) -> Flag {
+    Flag { name, kind, default, support, help }
 }
 
 /// All flags of a program. From it come parsing, environment variables and `--help`.
@@ -96,7 +96,7 @@ impl Table {
         format!("{}{}", self.variables, name.replace('-', "_").to_uppercase())
     }
 
-    /// All flags with what becomes of them.
+    /// All flags with their support status.
     pub fn help(&self) -> String {
         let mut text = String::new();
         for (title, flags) in self.groups {
@@ -104,10 +104,10 @@ impl Table {
                 text.push_str(&format!("{title}:\n\n"));
             }
             for flag in *flags {
-                let note = match flag.fate {
-                    Fate::Honoured => String::new(),
-                    Fate::Satisfied(why) => format!("\n    Accepted: {why}."),
-                    Fate::Refused(why) => format!("\n    Refused: {why}."),
+                let note = match flag.support {
+                    Support::Honoured => String::new(),
+                    Support::Satisfied(why) => format!("\n    Accepted: {why}."),
+                    Support::Refused(why) => format!("\n    Refused: {why}."),
                 };
                 text.push_str(&format!("  --{} '{}'\n    {}.{note}\n", flag.name, flag.default, flag.help));
             }

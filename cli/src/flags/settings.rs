@@ -1,11 +1,11 @@
-//! What flags, environment and file say together: a value for each flag, or every mistake.
+//! Merges arguments, environment variables and the configuration file into one value per flag, or reports all errors.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_store::duration::parse as duration;
 
-use super::{Fate, Flag, Kind, Table};
+use super::{Flag, Kind, Support, Table};
 
 /// The flag that prints which version it is. No variable asks for that.
 const VERSION: &str = "version";
@@ -47,7 +47,7 @@ impl Settings {
             };
             let before = seen.insert(flag.name, name);
             if let Some(before) = before.filter(|before| *before != name) {
-                mistakes.push(format!("-{before} and -{name} are the same flag: give it under one name"));
+                mistakes.push(format!("-{before} and -{name} are the same flag: use only one of the names"));
             }
             let value = match separator(flag.kind).filter(|_| before.is_some()) {
                 Some(separator) => format!("{}{separator}{value}", settings.text(flag.name)),
@@ -91,7 +91,7 @@ impl Settings {
             mistakes.push(format!("invalid value {value:?} for flag -{name}{again}"));
             return;
         }
-        if let Fate::Refused(why) = flag.fate
+        if let Support::Refused(why) = flag.support
             && !value.is_empty()
             && !is_same(flag.kind, value, flag.default)
         {
@@ -192,7 +192,7 @@ fn boolean(value: &str) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::Fate::{Honoured, Refused};
+    use super::super::Support::{Honoured, Refused};
     use super::super::flag;
     use super::*;
 
@@ -242,7 +242,7 @@ mod tests {
     fn a_flag_is_given_under_one_name() {
         assert_eq!(settings(&["--old-name=a"], &[]).unwrap().text("name"), "a");
         let mistakes = settings(&["--name=a", "--old-name=b"], &[]).unwrap_err();
-        assert_eq!(mistakes, ["-name and -old-name are the same flag: give it under one name"]);
+        assert_eq!(mistakes, ["-name and -old-name are the same flag: use only one of the names"]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Which events are worth sending: a repeat raises the count of the first one, many similar ones become one, and of an object that
-//! is always unwell one hears only now and then. Pure.
+//! Event correlation: a repeated event increments the count of the first, many similar events are aggregated into one, and
+//! events about an object that keeps failing are rate-limited. Pure.
 //!
-//! Invariant: what is remembered is bounded, whatever happens.
+//! Invariant: memory use is bounded for any input.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,9 +25,12 @@ const REFILL: Duration = Duration::from_secs(300);
 /// Events, kinds of them and objects that are remembered, of each.
 const REMEMBERED_MAX: usize = 4096;
 
+/// Alias of [`CorrelatedEvent`].
+pub type Telling = CorrelatedEvent;
+
 /// An event to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Telling {
+pub struct CorrelatedEvent {
     /// Name of the event.
     pub name: String,
     /// How often it has happened; where that is more than once there should be an event of that name.
@@ -84,7 +87,7 @@ pub struct Correlator {
 impl Correlator {
     /// What to send of an occurrence, if anything. `at` is the time that the event names, `now` what is reckoned with: clocks are set
     /// anew.
-    pub fn correlate(&mut self, occurrence: &Occurrence, at: Timestamp, now: Instant) -> Option<Telling> {
+    pub fn correlate(&mut self, occurrence: &Occurrence, at: Timestamp, now: Instant) -> Option<CorrelatedEvent> {
         let Occurrence { component, object, type_, reason, message, .. } = occurrence;
         let about =
             self.hash((component, &object.api_version, &object.kind, &object.namespace, &object.name, &object.uid, type_));
@@ -95,8 +98,8 @@ impl Correlator {
         let new = || Known { name: name(&object.name, at), count: 0, first: at };
         let known = self.known.entry(if are_many { group } else { exact }, new);
         known.count = known.count.saturating_add(1);
-        let telling = Telling { name: known.name.clone(), count: known.count, first: known.first, message };
-        self.is_allowed(about, now).then_some(telling)
+        let correlated = CorrelatedEvent { name: known.name.clone(), count: known.count, first: known.first, message };
+        self.is_allowed(about, now).then_some(correlated)
     }
 
     fn hash(&self, value: impl Hash) -> u64 {
@@ -152,8 +155,9 @@ mod tests {
     fn many_similar_events_become_one() {
         let (mut correlator, began) = (Correlator::default(), Instant::now());
         let mut tell = |number: u32, after| {
-            let telling = correlator.correlate(&occurrence("o", format!("made {number}")), Timestamp::UNIX_EPOCH, began + after);
-            telling.map(|telling| (telling.message, telling.count))
+            let correlated =
+                correlator.correlate(&occurrence("o", format!("made {number}")), Timestamp::UNIX_EPOCH, began + after);
+            correlated.map(|correlated| (correlated.message, correlated.count))
         };
         for number in 1..10 {
             assert_eq!(tell(number, Duration::ZERO), Some((format!("made {number}"), 1)));
@@ -168,7 +172,7 @@ mod tests {
         let (mut correlator, began) = (Correlator::default(), Instant::now());
         let mut count = |object, after| {
             let again = occurrence(object, "again".into());
-            correlator.correlate(&again, Timestamp::UNIX_EPOCH, began + after).map(|telling| telling.count)
+            correlator.correlate(&again, Timestamp::UNIX_EPOCH, began + after).map(|correlated| correlated.count)
         };
         for number in 1..=25 {
             assert_eq!(count("o", Duration::ZERO), Some(number));

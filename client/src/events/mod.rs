@@ -1,7 +1,7 @@
-//! Events: what happened to an object, for a person to read.
+//! The event recorder: reports what happened to an object as `core/v1` Events.
 //!
-//! Recording never waits: events go through a bounded queue to one task, and are dropped when it
-//! is full. Not all are sent ([`correlate`]): repeats raise the count of the first one.
+//! Recording never blocks: events pass through a bounded queue to one task and are dropped when the queue is full. Not every
+//! event is sent ([`correlate`]): repeats increment the count of the first.
 //! <https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/>
 
 mod correlate;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use self::correlate::{Correlator, Telling};
+use self::correlate::{CorrelatedEvent, Correlator};
 use crate::{client::Client, error::Error, params::Patch};
 
 /// Events that wait to be sent.
@@ -120,7 +120,7 @@ impl Recorder {
         let component = Arc::clone(&self.component);
         let occurrence = Occurrence { component, object: object.clone(), type_, reason, message, annotations };
         if self.sender.try_send((occurrence, Timestamp::now())).is_err() {
-            tracing::debug!(object = object.name, "event dropped: too many wait");
+            tracing::debug!(object = object.name, "event dropped: the queue is full");
         }
     }
 }
@@ -133,33 +133,33 @@ struct Sink {
 
 impl Sink {
     async fn send(&mut self, occurrence: &Occurrence, at: Timestamp) -> Result<(), Error> {
-        let Some(telling) = self.correlator.correlate(occurrence, at, Instant::now()) else { return Ok(()) };
+        let Some(correlated) = self.correlator.correlate(occurrence, at, Instant::now()) else { return Ok(()) };
         let namespace = if occurrence.object.namespace.is_empty() { "default" } else { &occurrence.object.namespace };
-        if telling.count > 1 {
-            let patch = json!({ "count": telling.count, "lastTimestamp": time(at), "message": telling.message });
-            match self.client.patch::<Value>(EVENTS, namespace, &telling.name, None, Patch::Merge(patch)).await {
+        if correlated.count > 1 {
+            let patch = json!({ "count": correlated.count, "lastTimestamp": time(at), "message": correlated.message });
+            match self.client.patch::<Value>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch)).await {
                 // Events expire, and some were never sent.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
         }
-        self.client.create::<Value>(EVENTS, namespace, &self.event(occurrence, &telling, at)).await.map(drop)
+        self.client.create::<Value>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await.map(drop)
     }
 
-    fn event(&self, occurrence: &Occurrence, telling: &Telling, at: Timestamp) -> Value {
+    fn event(&self, occurrence: &Occurrence, correlated: &CorrelatedEvent, at: Timestamp) -> Value {
         let component = &*occurrence.component;
         let mut event = json!({
             "apiVersion": "v1",
             "kind": "Event",
-            "metadata": { "name": telling.name },
+            "metadata": { "name": correlated.name },
             "involvedObject": occurrence.object,
             "type": occurrence.type_.as_str(),
             "reason": occurrence.reason,
-            "message": telling.message,
+            "message": correlated.message,
             "source": if self.host.is_empty() { json!({ "component": component }) } else { json!({ "component": component, "host": self.host }) },
-            "firstTimestamp": time(telling.first),
+            "firstTimestamp": time(correlated.first),
             "lastTimestamp": time(at),
-            "count": telling.count,
+            "count": correlated.count,
             "reportingComponent": component,
             "reportingInstance": self.host,
         });

@@ -1,7 +1,7 @@
-//! Events as `events.k8s.io` has them: the first of a kind is told at once, the second makes it a series, and what follows is only
-//! counted until the series ends.
+//! The recorder for `events.k8s.io` Events: the first occurrence is sent immediately, the second starts a series, and later ones
+//! are only counted until the series ends.
 //!
-//! Invariant: what is remembered is bounded, whatever happens.
+//! Invariant: memory use is bounded for any input.
 //! <https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -23,9 +23,12 @@ const RENEWED_AFTER: u32 = 5;
 /// Events that are remembered; what goes beyond is told as if it were new.
 const REMEMBERED_MAX: usize = 16_384;
 
-/// What happened.
+/// Alias of [`SeriesEvent`].
+pub type Happening = SeriesEvent;
+
+/// One occurrence of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Happening {
+pub struct SeriesEvent {
     /// The component that tells it.
     pub by: String,
     /// The object that it is about.
@@ -42,10 +45,10 @@ pub struct Happening {
     pub note: String,
 }
 
-/// Tells what happens. Cheap to clone.
+/// Records events and combines repeats into series. Cheap to clone.
 #[derive(Clone)]
 pub struct SeriesRecorder {
-    sender: mpsc::Sender<(Arc<Happening>, Timestamp)>,
+    sender: mpsc::Sender<(Arc<SeriesEvent>, Timestamp)>,
 }
 
 impl SeriesRecorder {
@@ -77,18 +80,23 @@ impl SeriesRecorder {
         Self { sender }
     }
 
-    /// Tells what happened; never waits.
-    pub fn tell(&self, happening: Happening) {
-        if self.sender.try_send((Arc::new(happening), Timestamp::now())).is_err() {
-            tracing::debug!("event dropped: too many wait");
+    /// Alias of [`Self::record`].
+    pub fn tell(&self, event: SeriesEvent) {
+        self.record(event);
+    }
+
+    /// Queues the event without blocking. It is dropped if the queue is full.
+    pub fn record(&self, event: SeriesEvent) {
+        if self.sender.try_send((Arc::new(event), Timestamp::now())).is_err() {
+            tracing::debug!("event dropped: the queue is full");
         }
     }
 }
 
-/// An event to write down.
+/// An event to send to the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Told {
-    happening: Arc<Happening>,
+struct PendingEvent {
+    happening: Arc<SeriesEvent>,
     /// When it happened first.
     first: Timestamp,
     /// How often, and when last, where it was more than once.
@@ -99,16 +107,16 @@ struct Told {
 #[derive(Default)]
 struct Known {
     hasher: RandomState,
-    events: HashMap<u64, Told, RandomState>,
+    events: HashMap<u64, PendingEvent, RandomState>,
     looks: u32,
 }
 
 impl Known {
     /// What to write down now, if anything.
-    fn observe(&mut self, happening: Arc<Happening>, at: Timestamp) -> Option<Told> {
+    fn observe(&mut self, happening: Arc<SeriesEvent>, at: Timestamp) -> Option<PendingEvent> {
         let key = self.key(&happening);
         let Some(known) = self.events.get_mut(&key) else {
-            let told = Told { happening, first: at, series: None };
+            let told = PendingEvent { happening, first: at, series: None };
             // Good news about an object come once.
             if told.happening.type_ == EventType::Warning && self.events.len() < REMEMBERED_MAX {
                 self.events.insert(key, told.clone());
@@ -122,18 +130,18 @@ impl Known {
     }
 
     /// What is the same when it happens again. Numbers in a note change with every node and pod, and say nothing new.
-    fn key(&self, happening: &Happening) -> u64 {
-        let Happening { by, regarding, related, type_, reason, action, note } = happening;
+    fn key(&self, happening: &SeriesEvent) -> u64 {
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } = happening;
         let words: String = note.chars().filter(|letter| !letter.is_ascii_digit()).collect();
         self.hasher.hash_one((by, regarding, related, type_, reason, action, words))
     }
 
     /// Forgets what has not happened again for long. Returns series to write down: those that have ended, and now and then all.
-    fn look(&mut self, now: Timestamp) -> Vec<Told> {
-        let last = |told: &Told| told.series.map_or(told.first, |(_, last)| last);
-        let is_over = |told: &Told| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
+    fn look(&mut self, now: Timestamp) -> Vec<PendingEvent> {
+        let last = |told: &PendingEvent| told.series.map_or(told.first, |(_, last)| last);
+        let is_over = |told: &PendingEvent| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
         let ended = self.events.extract_if(|_, told| is_over(told));
-        let mut told: Vec<Told> = ended.map(|(_, told)| told).collect();
+        let mut told: Vec<PendingEvent> = ended.map(|(_, told)| told).collect();
         self.looks = self.looks.wrapping_add(1);
         if self.looks.is_multiple_of(RENEWED_AFTER) {
             told.extend(self.events.values().cloned());
@@ -149,7 +157,7 @@ struct Sink {
 }
 
 impl Sink {
-    async fn send(&self, told: &Told) -> Result<(), Error> {
+    async fn send(&self, told: &PendingEvent) -> Result<(), Error> {
         let regarding = &told.happening.regarding;
         let namespace = if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
         if let Some(series) = series(told) {
@@ -163,8 +171,8 @@ impl Sink {
         self.client.create::<Value>(EVENTS_V1, namespace, &self.event(told)).await.map(drop)
     }
 
-    fn event(&self, told: &Told) -> Value {
-        let Happening { by, regarding, related, type_, reason, action, note } = &*told.happening;
+    fn event(&self, told: &PendingEvent) -> Value {
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } = &*told.happening;
         let mut event = json!({
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
@@ -188,7 +196,7 @@ impl Sink {
     }
 }
 
-fn series(told: &Told) -> Option<Value> {
+fn series(told: &PendingEvent) -> Option<Value> {
     told.series.map(|(count, last)| json!({ "count": count, "lastObservedTime": time(last) }))
 }
 
@@ -205,10 +213,10 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    fn happening(name: &str, note: &str) -> Arc<Happening> {
+    fn happening(name: &str, note: &str) -> Arc<SeriesEvent> {
         let regarding = ObjectReference { name: name.to_owned(), ..ObjectReference::default() };
         let (type_, reason, action) = (EventType::Warning, "FailedScheduling", "Scheduling");
-        Arc::new(Happening { by: "test".into(), regarding, related: None, type_, reason, action, note: note.to_owned() })
+        Arc::new(SeriesEvent { by: "test".into(), regarding, related: None, type_, reason, action, note: note.to_owned() })
     }
 
     #[test]
@@ -222,7 +230,7 @@ mod tests {
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
         assert_eq!((observe(2), observe(3)), (None, None), "they are only counted");
         assert!(known.observe(happening("a", "something else"), at(3)).is_some());
-        let series = |told: Vec<Told>| told.into_iter().map(|told| told.series).collect::<Vec<_>>();
+        let series = |told: Vec<PendingEvent>| told.into_iter().map(|told| told.series).collect::<Vec<_>>();
         assert_eq!(known.look(at(300)), []);
         assert_eq!(series(known.look(at(363))), [Some((4, at(3)))], "what happened once was told already");
         assert_eq!(known.events.len(), 0);

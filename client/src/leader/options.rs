@@ -1,4 +1,4 @@
-//! Which Lease, and how long its claims hold.
+//! Leader election options: the Lease to use and its timing.
 
 use std::time::Duration;
 

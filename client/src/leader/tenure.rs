@@ -1,4 +1,4 @@
-//! Until when a leader may act, and a way to the API that is open for as long.
+//! The deadline until which a leader may act, and a transport that rejects the leader's requests after it.
 
 use std::sync::Arc;
 
@@ -61,8 +61,8 @@ impl Tenure {
     }
 }
 
-/// Sends what a leader asks for, as long as it is one.
-pub struct OfLeader {
+/// A transport that sends requests only while the Lease is held.
+pub struct FencedTransport {
     /// The way to the API.
     pub transport: Arc<dyn Transport>,
     /// As long as which it is open.
@@ -70,7 +70,7 @@ pub struct OfLeader {
 }
 
 #[async_trait]
-impl Transport for OfLeader {
+impl Transport for FencedTransport {
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
         if !self.tenure.lasts().await {
             let (method, path) = (request.method().to_string(), request.uri().path().to_owned());

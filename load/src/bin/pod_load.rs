@@ -1,9 +1,9 @@
-//! How long pods take to run: `pod_load KUBECONFIG IMAGE COUNT`.
+//! Measures pod startup latency: `pod_load KUBECONFIG IMAGE COUNT`.
 //!
-//! First twenty pods one after the other, then COUNT at once, in a namespace of its own, which is deleted at the end. A time
-//! is from before the request that creates a pod to the watch's first event that shows it Running with its container ready,
-//! with no kubectl between. Two lines; pods a second are from the first request to the last event. The image has to be on
-//! the nodes.
+//! Creates twenty pods sequentially, then COUNT at once, in a dedicated namespace that is deleted at the end. Latency runs from
+//! just before the create request to the first watch event that shows the pod Running with its container ready; kubectl is not
+//! involved. Prints two lines; pods per second are measured from the first request to the last event. The image must already be
+//! on the nodes.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
     let count = count.parse().context("COUNT")?;
     let client = Client::https(configuration(kubeconfig)?, "load")?;
     let space = format!("pods-{}", std::process::id());
-    let _: Value = client.create(NAMESPACES, "", &json!({"metadata": {"name": space}})).await.context("make a namespace")?;
+    let _: Value = client.create(NAMESPACES, "", &json!({"metadata": {"name": space}})).await.context("create a namespace")?;
     let outcome = all(&client, &space, image, count).await;
     client.delete(NAMESPACES, "", &space, &DeleteOptions::default()).await.context("delete the namespace")?;
     outcome
@@ -49,7 +49,7 @@ async fn all(client: &Client, space: &str, image: &str, count: usize) -> Result<
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(ACCOUNT_DEADLINE, account).await.context("the namespace got no service account")?;
+    tokio::time::timeout(ACCOUNT_DEADLINE, account).await.context("timed out waiting for the namespace's ServiceAccount")?;
     let mut stream = client.watch(PODS, space, &WatchParams::default()).await?;
     let began = Instant::now();
     let mut times = Vec::new();
@@ -87,7 +87,7 @@ async fn run(client: &Client, space: &str, image: &str, stream: &mut WatchStream
         Ok::<_, anyhow::Error>(times)
     };
     let both = async { futures::try_join!(made, seen) };
-    let ((), times) = tokio::time::timeout(DEADLINE, both).await.context("pods do not run in time")??;
+    let ((), times) = tokio::time::timeout(DEADLINE, both).await.context("timed out waiting for the pods to run")??;
     Ok(times)
 }
 

@@ -1,7 +1,7 @@
-//! Messages to and from the kernel's flow table, as ctnetlink has them. Pure.
+//! Encodes and decodes ctnetlink messages for the kernel's conntrack table. Pure.
 //!
-//! A message is a header, a family, and attributes: length, type, value, padded to four bytes; some hold attributes
-//! themselves. <https://docs.kernel.org/userspace-api/netlink/intro.html>
+//! A message consists of a header, an address family and attributes (length, type and value, padded to four bytes), which can be
+//! nested. <https://docs.kernel.org/userspace-api/netlink/intro.html>
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,9 +1,8 @@
-//! The kernel's memory of flows: what leads to an endpoint that is gone must be forgotten. A client that goes on sending
-//! datagrams would be led there for ever; and one that tries to connect from a port from which somebody tried in vain a
-//! minute ago as well, for the kernel remembers that one's way. Connections that were answered end by themselves.
+//! Deletes conntrack entries that point to removed endpoints. Otherwise a UDP client that keeps sending would reach the removed
+//! endpoint forever, and so would a TCP client that reuses the source port of a recent unanswered connection attempt.
+//! Established connections end on their own.
 //!
-//! In: where Services' traffic may go on now. Out: deletions. Which flows are stale is a pure function; the kernel is
-//! spoken to over netlink.
+//! A pure function finds the stale entries from the Services' current endpoints; they are deleted over netlink.
 
 mod message;
 pub mod settings;

@@ -1,4 +1,4 @@
-//! How the kernel is to remember connections, as kube-proxy has it. Where it does not let us, its own settings stay.
+//! Sets the conntrack sysctls as kube-proxy does. A setting that cannot be written keeps the kernel's value.
 //!
 //! <https://kubernetes.io/docs/reference/config-api/kube-proxy-config.v1alpha1/>
 
@@ -20,7 +20,7 @@ const BUCKETS: &str = "/sys/module/nf_conntrack/parameters/hashsize";
 
 fn write(file: &str, value: usize) {
     if let Err(error) = fs::write(file, value.to_string()) {
-        tracing::debug!(file, %error, "the kernel keeps its own setting for connections");
+        tracing::debug!(file, %error, "cannot change a conntrack setting; keeping the kernel's value");
     }
 }
 

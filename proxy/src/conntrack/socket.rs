@@ -1,4 +1,4 @@
-//! A netlink socket to the kernel's flow table.
+//! A netlink socket for the kernel's conntrack table.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! What a name of the cluster stands for. Pure.
+//! Looks up the DNS records of names in the cluster domain. Pure.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Answers of other resolvers, for as long as they say and no longer than half a minute. Time is an argument.
+//! Caches upstream responses for their TTL, at most 30 seconds. The caller passes the current time.
 
 use std::{
     collections::HashMap,

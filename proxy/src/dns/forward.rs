@@ -77,7 +77,7 @@ impl Upstream {
     }
 
     async fn ask_all(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let too_many = |_| io::Error::new(io::ErrorKind::ResourceBusy, "too many questions wait for the node's resolvers");
+        let too_many = |_| io::Error::new(io::ErrorKind::ResourceBusy, "too many queries to upstream resolvers are pending");
         let _room = self.room.try_acquire().map_err(too_many)?;
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the node has no resolver");
         let first = self.first.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Counters under CoreDNS' names, served where CoreDNS serves them.
+//! DNS metrics, under CoreDNS's names and on CoreDNS's port.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -43,12 +43,12 @@ static FORWARDED: LazyLock<Counter> = LazyLock::new(Counter::default);
 #[must_use]
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
-    registry.register("coredns_dns_requests", "Queries", REQUESTS.clone());
-    registry.register("coredns_dns_responses", "Answers by their code", RESPONSES.clone());
-    registry.register("coredns_dns_request_duration_seconds", "Time that answers take", SECONDS.clone());
-    registry.register("coredns_cache_hits", "Answers from memory", CACHE_HITS.clone());
-    registry.register("coredns_cache_misses", "Answers that were not in memory", CACHE_MISSES.clone());
-    registry.register("coredns_forward_requests", "Queries to other resolvers", FORWARDED.clone());
+    registry.register("coredns_dns_requests", "Number of DNS queries", REQUESTS.clone());
+    registry.register("coredns_dns_responses", "Number of responses by response code", RESPONSES.clone());
+    registry.register("coredns_dns_request_duration_seconds", "Query latency in seconds", SECONDS.clone());
+    registry.register("coredns_cache_hits", "Number of cache hits", CACHE_HITS.clone());
+    registry.register("coredns_cache_misses", "Number of cache misses", CACHE_MISSES.clone());
+    registry.register("coredns_forward_requests", "Number of queries forwarded to upstream resolvers", FORWARDED.clone());
     registry
 }
 

@@ -1,13 +1,12 @@
-//! The cluster's DNS server, on every node.
+//! The cluster DNS server, which runs on every node.
 //!
-//! In: queries of pods. Out: answers from memory ([`answer`], pure); other names are forwarded and cached
-//! briefly. The ConfigMap `kube-system/kube-dns` sets static hosts and the servers to forward to.
+//! Queries for cluster names are answered from memory ([`answer`], pure); other names are forwarded and cached briefly. The
+//! ConfigMap `kube-system/kube-dns` sets static hosts and the servers to forward to.
 //! <https://github.com/kubernetes/dns/blob/master/docs/specification.md>, version 1.1.
 
 pub mod answer;
 mod cache;
 mod config_map;
-mod datagrams;
 mod forward;
 mod hosts;
 pub mod metrics;
@@ -17,7 +16,8 @@ mod response;
 mod routing;
 pub mod server;
 mod settings;
-mod stream;
+mod tcp;
+mod udp;
 
 pub use self::forward::resolvers;
 

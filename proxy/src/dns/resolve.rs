@@ -1,5 +1,4 @@
-//! From a question to the records of the answer: the cluster's own names, names of elsewhere, and the way from one to
-//! the other that an `ExternalName` is.
+//! Resolves a query to records: cluster names, external names, and `ExternalName` Services, which alias one to the other.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Instant};
 
@@ -226,7 +225,7 @@ impl Resolver {
                 reply
             }
             Err(error) => {
-                tracing::debug!(error, "no resolver answers");
+                tracing::debug!(error, "no upstream resolver responded");
                 Reply::refusal(ResponseCode::ServFail)
             }
         }

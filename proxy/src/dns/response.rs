@@ -1,4 +1,4 @@
-//! Answers as bytes, whichever way the question came.
+//! Encodes DNS responses, for both UDP and TCP.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The server: hickory's messages around our answers.
+//! The DNS server: binds its address and connects hickory's request handling to the resolver.
 
 use std::{
     io::ErrorKind,
@@ -24,12 +24,11 @@ use tokio_util::sync::CancellationToken;
 use super::{
     PORT,
     config_map::Loader,
-    datagrams,
     metrics::{self, Asked},
     resolve::{Reply, Resolver},
     routing::Router,
     settings::ClusterDns,
-    stream,
+    tcp, udp,
 };
 use crate::{Error, Options, http, index::Index};
 
@@ -59,7 +58,7 @@ async fn answer(address: Ipv4Addr, handler: Handler, cancel: &CancellationToken)
             Ok(server) => return server.serve(cancel.clone()).await,
             Err(error) if error.to_string() == told => {}
             Err(error) => {
-                tracing::warn!(%error, "this node's pods find no names; trying again");
+                tracing::warn!(%error, "cannot start the DNS server, so this node's pods cannot resolve names; retrying");
                 told = error.to_string();
             }
         }
@@ -94,7 +93,7 @@ impl Server {
         let metrics = match TcpListener::bind((address, metrics::PORT)).await {
             Ok(listener) => Some(listener),
             Err(error) => {
-                tracing::warn!(%error, "no metrics of DNS");
+                tracing::warn!(%error, "cannot serve DNS metrics");
                 None
             }
         };
@@ -108,12 +107,12 @@ impl Server {
             tokio::spawn(http::serve(listener, move |path| http::metrics(path, &registry), cancel.clone()));
         }
         tokio::join!(
-            datagrams::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
-            stream::serve(self.streams, self.handler, cancel.clone()),
+            udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
+            tcp::serve(self.streams, self.handler, cancel.clone()),
             cancel.run_until_cancelled(keep_address(self.address, LOOK_PERIOD)),
         );
         if let Err(error) = set_address("del", self.address).await {
-            tracing::debug!(error, "the DNS server's address stays");
+            tracing::debug!(error, "cannot remove the DNS server's address");
         }
     }
 }
@@ -131,7 +130,7 @@ async fn keep_address(address: Ipv4Addr, period: Duration) {
         tokio::time::sleep(period).await;
         let is_lost = UdpSocket::bind((address, 0)).await.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         if is_lost && let Err(error) = set_address("replace", address).await {
-            tracing::warn!(error, "this node's pods find no names: the DNS server's address is gone");
+            tracing::warn!(error, "the DNS server's address is missing, so this node's pods cannot resolve names");
         }
     }
 }
@@ -149,7 +148,7 @@ impl RequestHandler for Handler {
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
         if request.edns.is_some() {
-            edns.set_max_payload(datagrams::answer_bytes_max(request));
+            edns.set_max_payload(udp::answer_bytes_max(request));
             builder.edns(&edns);
         }
         let soa: [&hickory_proto::rr::Record; 0] = [];
@@ -246,7 +245,7 @@ mod tests {
             answer
         };
         tokio::select! {
-            () = datagrams::serve(server, Arc::new(handler), CancellationToken::new()) => panic!("it ended"),
+            () = udp::serve(server, Arc::new(handler), CancellationToken::new()) => panic!("it ended"),
             answer = tokio::time::timeout(Duration::from_secs(30), asked) => answer.unwrap(),
         }
     }

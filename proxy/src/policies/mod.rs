@@ -1,11 +1,12 @@
-//! Network policies: who may speak to the pods of this node, and to whom these may speak.
+//! Enforces NetworkPolicies on the ingress and egress traffic of this node's pods.
 //!
-//! In: NetworkPolicies, and as long as there is one, all pods and namespaces. Out: tables of their own in the kernel, one for
-//! each family that pods have, so that a rule that the kernel refuses harms no Service. A pod that changes costs what it concerns. Connections that exist when a policy comes go on.
-//! Invariant: a pod that a policy is about runs nothing before its rules are in the kernel.
+//! Watches NetworkPolicies and, while at least one exists, all pods and namespaces. Policies have their own nftables tables, one
+//! per IP family that pods use, so a rule that the kernel rejects does not affect Services. A pod change recomputes only what it
+//! affects. Connections that exist when a policy is created stay open.
+//! Invariant: a pod that a policy selects runs nothing before its rules are in the kernel.
 
+mod cache;
 mod model;
-mod picture;
 mod rules;
 mod sets;
 
@@ -28,8 +29,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::model::Pod;
 use self::{
+    cache::{Cache, Covered},
     model::{Namespace, Policy},
-    picture::{Covered, Picture},
     rules::Rules,
 };
 use crate::{Error, base, endpoints::Family, index::Key, nft, ruleset::State};
@@ -43,9 +44,9 @@ const ISOLATION_MAX: Duration = Duration::from_secs(5);
 /// A pod that was announced and that the API does not know is forgotten after this time.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
 
-/// What is news to policies since somebody looked last.
+/// Changes that affect policies since the last sync.
 #[derive(Default)]
-struct News {
+struct PendingChanges {
     bell: Notify,
     changes: Mutex<Changes>,
 }
@@ -57,7 +58,7 @@ struct Changes {
     pods: BTreeSet<Key>,
 }
 
-impl News {
+impl PendingChanges {
     fn tell(&self, change: impl FnOnce(&mut Changes)) {
         change(&mut self.changes.lock());
         self.bell.notify_one();
@@ -84,7 +85,7 @@ pub struct Policies {
     /// Those of which its pods have addresses.
     families: BTreeSet<Family>,
     policies: Reflector<Policy>,
-    news: Arc<News>,
+    news: Arc<PendingChanges>,
     /// Pods that have an address and run nothing yet: the API does not know their address.
     announced: Mutex<BTreeMap<Key, (Arc<Pod>, Instant)>>,
     /// Whose rules the kernel has.
@@ -103,7 +104,7 @@ impl Policies {
         cancel: &CancellationToken,
     ) -> Arc<Self> {
         let families = node_addresses.iter().map(Family::of).collect();
-        let news = Arc::<News>::default();
+        let news = Arc::<PendingChanges>::default();
         let policies = reflector(client, NETWORK_POLICIES, &news, tell_of_all, cancel);
         let (client, node) = (client.clone(), node.to_owned());
         let (announced, covered) = (Mutex::default(), watch::Sender::default());
@@ -144,7 +145,7 @@ impl Policies {
     async fn keep(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
-        let (mut around, mut picture) = (None, Picture::new(&self.node, Vec::new(), Vec::new()));
+        let (mut around, mut picture) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
         let mut looks = nft::looks(period);
         loop {
             let mut changes = self.news.take();
@@ -152,7 +153,7 @@ impl Policies {
             // A cluster without policies pays for one watch.
             let is_new = policies.is_empty() == around.is_some();
             if is_new {
-                around = if policies.is_empty() { None } else { Some(Around::follow(&self.client, &self.news).await) };
+                around = if policies.is_empty() { None } else { Some(Reflectors::follow(&self.client, &self.news).await) };
             }
             changes.pods.extend(self.forget_announced(around.as_ref()));
             let is_whole = is_new || changes.has_everything;
@@ -166,7 +167,7 @@ impl Policies {
             if !script.is_empty()
                 && let Err(error) = apply(script).await
             {
-                tracing::warn!(%error, "the kernel refuses network policies; all are set anew");
+                tracing::warn!(%error, "the kernel rejected the network policy rules; rebuilding all of them");
                 tables.iter_mut().for_each(|table| table.held = None);
                 tokio::time::sleep(RETRY).await;
                 continue;
@@ -182,9 +183,9 @@ impl Policies {
     }
 
     /// All that there is. Where no policy is, pods are left that have just got their address: they wait to hear it.
-    fn look(&self, policies: Vec<Arc<Policy>>, around: Option<&Around>) -> Picture {
+    fn look(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
         let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
-        let mut picture = Picture::new(&self.node, policies, namespaces);
+        let mut picture = Cache::new(&self.node, policies, namespaces);
         let known = around.map(|around| around.pods.entries()).unwrap_or_default();
         let mut keys: BTreeSet<Key> = known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
         keys.extend(self.announced.lock().keys().cloned());
@@ -195,14 +196,14 @@ impl Policies {
     }
 
     /// What the API knows of a pod, and what the node does before it.
-    fn known(&self, around: Option<&Around>, key: &Key) -> Vec<Arc<Pod>> {
+    fn known(&self, around: Option<&Reflectors>, key: &Key) -> Vec<Arc<Pod>> {
         let of_api = around.and_then(|around| around.pods.get(&key.0, &key.1));
         let announced = self.announced.lock().get(key).map(|(pod, _)| Arc::clone(pod));
         of_api.into_iter().chain(announced).collect()
     }
 
     /// Forgets pods that were announced and whose address the API knows by now, or never will; says which.
-    fn forget_announced(&self, around: Option<&Around>) -> Vec<Key> {
+    fn forget_announced(&self, around: Option<&Reflectors>) -> Vec<Key> {
         let mut forgotten = Vec::new();
         self.announced.lock().retain(|key, (pod, since)| {
             let is_new = match around.and_then(|around| around.pods.get(&key.0, &key.1)) {
@@ -218,16 +219,16 @@ impl Policies {
     }
 }
 
-/// What policies select from; followed until it is dropped.
-struct Around {
+/// The pod and namespace reflectors that policies select from. Dropping this stops them.
+struct Reflectors {
     pods: Reflector<Pod>,
     namespaces: Reflector<Namespace>,
     _until_dropped: DropGuard,
 }
 
-impl Around {
+impl Reflectors {
     /// Returns once both are known.
-    async fn follow(client: &Client, news: &Arc<News>) -> Self {
+    async fn follow(client: &Client, news: &Arc<PendingChanges>) -> Self {
         let cancel = CancellationToken::new();
         let pods = reflector(client, PODS, news, tell_of_pod, &cancel);
         let namespaces = reflector(client, NAMESPACES, news, tell_of_all, &cancel);
@@ -236,13 +237,13 @@ impl Around {
     }
 }
 
-fn tell_of_all<T: PartialEq>(news: &News, change: &Change<T>) {
+fn tell_of_all<T: PartialEq>(news: &PendingChanges, change: &Change<T>) {
     if change.old != change.new {
         news.tell(|changes| changes.has_everything = true);
     }
 }
 
-fn tell_of_pod(news: &News, change: &Change<Pod>) {
+fn tell_of_pod(news: &PendingChanges, change: &Change<Pod>) {
     if is_seen(change) {
         news.tell_of((change.key.namespace.clone(), change.key.name.clone()));
     }
@@ -257,8 +258,8 @@ fn is_seen(change: &Change<Pod>) -> bool {
 fn reflector<T: DeserializeOwned + Send + Sync + 'static>(
     client: &Client,
     resource: kontiki_api::resources::ResourceKey,
-    news: &Arc<News>,
-    tell: fn(&News, &Change<T>),
+    news: &Arc<PendingChanges>,
+    tell: fn(&PendingChanges, &Change<T>),
     cancel: &CancellationToken,
 ) -> Reflector<T> {
     let news = Arc::clone(news);
@@ -283,7 +284,7 @@ impl Table {
 
     /// The script after which the kernel has what is wanted; empty if there is nothing to do. `pods` have changed since, or all
     /// there is has (`is_whole`).
-    fn change(&mut self, picture: &Picture, pods: &BTreeSet<Key>, is_whole: bool) -> String {
+    fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
         if is_whole {
             self.rules = Rules::new(self.family);
         }

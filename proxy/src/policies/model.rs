@@ -1,4 +1,4 @@
-//! What is looked at of policies, pods and namespaces.
+//! Projections of NetworkPolicies, pods and namespaces: the fields that policy enforcement reads.
 
 use std::{
     collections::BTreeMap,

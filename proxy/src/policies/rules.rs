@@ -1,10 +1,10 @@
-//! From policies, pods and namespaces to what the kernel needs. Pure.
+//! Generates nftables rules from policies, pods and namespaces. Pure.
 //!
-//! A pod that some policy is about is led to a chain of what all its policies allow, at whose end everything else is
-//! dropped. Pods with the same policies share the chain; the addresses of whoever a rule selects are a set, which
-//! changes alone when pods come and go. A pod that changes costs a look at itself and at what selects it.
-//! Invariant: there are no more rules than a policy has peers and ports, and none is longer than the kernel takes: it refuses
-//! a table as a whole, and that has everybody's policies.
+//! Traffic of a selected pod goes to a chain that allows what any of its policies allows and drops the rest. Pods with the same
+//! policies share the chain. The peer addresses of a rule are a set, and only the set changes when pods come and go. A pod change
+//! evaluates only that pod and the selectors that match it.
+//! Invariant: a policy has no more rules than peers and ports, and no rule exceeds the kernel's size limit, because the kernel
+//! rejects a table as a whole and the table holds the policies of all namespaces.
 //! <https://kubernetes.io/docs/concepts/services-networking/network-policies/>
 
 use std::{
@@ -15,8 +15,8 @@ use std::{
 use kontiki_api::cidr::Cidr;
 
 use super::{
+    cache::Cache,
     model::{IpBlock, Peer, Pod, Policy, Port, PortName, Rule},
-    picture::Picture,
     sets::{Members, Sets},
 };
 use crate::{
@@ -104,7 +104,7 @@ impl Rules {
 
     /// What is needed for these pods, which have changed, and for what changes with them; nothing for what is needed no longer.
     /// Where policies or namespaces have changed, all begins anew.
-    pub fn change(&mut self, picture: &Picture, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
+    pub fn change(&mut self, picture: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
         let (mut changes, mut parts) = (BTreeMap::new(), pods.clone());
         for key in pods {
             let mut writer = Writer { picture, family: self.family, sets: BTreeMap::new() };
@@ -141,7 +141,7 @@ fn of_set(name: &str) -> Key {
 }
 
 struct Writer<'a> {
-    picture: &'a Picture,
+    picture: &'a Cache,
     family: Family,
     /// Sets that rules look into, by name.
     sets: BTreeMap<String, Members>,

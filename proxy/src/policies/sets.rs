@@ -1,15 +1,15 @@
-//! The sets that rules look into: addresses and ports of whoever a policy selects. Pure.
+//! The nftables sets that policy rules match against: addresses and ports of the pods that a policy selects. Pure.
 //!
-//! In: which sets rules name, and pods. Out: a pod's part in all sets, so that one that comes, changes or goes costs no look at the
-//! others.
+//! Given the sets that rules refer to, computes one pod's elements in all of them, so that adding, changing or removing a pod
+//! does not scan the other pods.
 
 use std::collections::{BTreeMap, HashMap};
 
 use kontiki_api::selector::LabelSelector;
 
 use super::{
+    cache::{Cache, NamespaceState},
     model::Pod,
-    picture::{Picture, Place},
 };
 use crate::{
     base::address_type,
@@ -71,7 +71,7 @@ impl Members {
         if let Self::Near { namespace, .. } = self { namespace } else { "" }
     }
 
-    fn come_from(&self, place: &Place) -> bool {
+    fn come_from(&self, place: &NamespaceState) -> bool {
         match self {
             Self::Near { namespace, .. } => *namespace == place.name,
             Self::Across { namespaces, .. } => {
@@ -96,7 +96,7 @@ impl Members {
     }
 
     /// The pods that have something in the set.
-    pub fn pods<'a>(&'a self, picture: &'a Picture, family: Family) -> impl Iterator<Item = Key> + 'a {
+    pub fn pods<'a>(&'a self, picture: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
         let places = picture.places().filter(move |place| self.come_from(place));
         places.flat_map(move |place| {
             let meant =
@@ -139,7 +139,7 @@ impl Sets {
 
     /// What a pod has in all sets.
     #[must_use]
-    pub fn part(&self, picture: &Picture, key: &Key, family: Family) -> Fragment {
+    pub fn part(&self, picture: &Cache, key: &Key, family: Family) -> Fragment {
         let mut fragment = Fragment::default();
         let Some(place) = picture.of(&key.0) else { return fragment };
         let sets = [key.0.as_str(), ""].into_iter().filter_map(|home| self.0.get(home)).flatten();

@@ -1,4 +1,4 @@
-//! Policies as rules, and in a real kernel.
+//! Tests of network policies, as generated rules and in a real kernel.
 #![allow(clippy::unwrap_used)]
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -48,9 +48,9 @@ fn of_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
     wanted(&picture(policies, &pods), family)
 }
 
-fn picture(policies: &[Value], pods: &[Value]) -> Picture {
+fn picture(policies: &[Value], pods: &[Value]) -> Cache {
     let namespaces = ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
-    let mut picture = Picture::new("a", read(policies), read(&namespaces));
+    let mut picture = Cache::new("a", read(policies), read(&namespaces));
     for pod in read::<Pod>(pods) {
         picture.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![pod]);
     }
@@ -58,7 +58,7 @@ fn picture(policies: &[Value], pods: &[Value]) -> Picture {
 }
 
 /// What everybody needs who needs anything.
-fn wanted(picture: &Picture, family: Family) -> BTreeMap<Key, Fragment> {
+fn wanted(picture: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
     let all = Rules::new(family).change(picture, &picture.keys());
     all.into_iter().filter(|(_, fragment)| !fragment.is_empty()).collect()
 }
@@ -210,7 +210,7 @@ fn the_nodes_dns_server_is_meant_by_the_labels_that_it_has_elsewhere() {
     let egress = json!([{"to": [to], "ports": [{"protocol": "UDP", "port": "dns"}]}]);
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
     let namespace = json!({"metadata": {"name": "kube-system"}});
-    let mut picture = Picture::new("a", read(&policies), read(&[namespace]));
+    let mut picture = Cache::new("a", read(&policies), read(&[namespace]));
     let names = Pod::of_names(DNS);
     for pod in [names, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
         picture.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![Arc::new(pod)]);
@@ -277,7 +277,7 @@ impl Transport for OnePod {
     }
 }
 
-fn keeper(api: impl Transport, policies: &[Value]) -> Policies {
+fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
     let known = read::<Policy>(policies).into_iter().map(|policy| (ObjectKey::new("shop", "p"), Policy::clone(&policy)));
     Policies {
         client: Client::new(Arc::new(api), "test"),
@@ -293,11 +293,11 @@ fn keeper(api: impl Transport, policies: &[Value]) -> Policies {
 
 /// Whether a new pod hears that its rules hold.
 async fn hears(policies: &[Value]) -> bool {
-    let keeper = keeper(Silence, policies);
+    let proxier = proxier(Silence, policies);
     let pod = serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap();
     tokio::select! {
-        () = keeper.keep(async |_| Ok(()), nft::LOOK_PERIOD) => false,
-        holds = keeper.isolate(pod) => holds,
+        () = proxier.keep(async |_| Ok(()), nft::LOOK_PERIOD) => false,
+        holds = proxier.isolate(pod) => holds,
     }
 }
 
@@ -311,8 +311,8 @@ async fn a_pod_waits_for_rules_that_there_are_and_for_no_others() {
 #[ignore = "needs root"]
 fn policies_that_somebody_flushes_come_back() {
     in_a_namespace(|| async {
-        let keeper = keeper(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = keeper.keep(async |script| nft::apply(&script).await, Duration::from_millis(50));
+        let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(50));
         flush_once("ip kontiki-policies", keep).await;
     });
 }
@@ -321,13 +321,13 @@ fn policies_that_somebody_flushes_come_back() {
 #[ignore = "needs root"]
 fn policies_that_somebody_flushes_come_back_however_much_else_happens() {
     in_a_namespace(|| async {
-        let keeper = keeper(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = keeper.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
+        let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let keep = proxier.keep(async |script| nft::apply(&script).await, Duration::from_millis(200));
         // Each round ends with news for the next.
-        let mut rounds = keeper.covered.subscribe();
+        let mut rounds = proxier.covered.subscribe();
         let churn = async {
             while rounds.changed().await.is_ok() {
-                keeper.news.tell_of(("else".to_owned(), "web".to_owned()));
+                proxier.news.tell_of(("else".to_owned(), "web".to_owned()));
             }
         };
         tokio::select! {

@@ -1,4 +1,4 @@
-//! Rules as text, and in a real kernel: a network namespace of its own with clients and servers in it.
+//! Tests of Service rules, as text and in a real kernel, using a separate network namespace with clients and servers.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -15,10 +15,10 @@ use crate::{
     ruleset::{Element, State},
 };
 
-fn around() -> Surroundings {
+fn around() -> NodeContext {
     let node = serde_json::from_value(json!({"metadata": {"name": "a"}})).unwrap();
     let node_addresses = vec!["192.168.7.1".parse().unwrap()];
-    Surroundings {
+    NodeContext {
         node: Arc::new(node),
         node_addresses,
         pod_cidr: "10.244.0.0/16".into(),
@@ -131,7 +131,7 @@ fn addresses_from_outside_lead_here_too() {
 #[test]
 fn an_address_that_is_only_named_is_somebody_elses_first() {
     let named = |address: &str| fragment_of(json!({"externalIPs": [address]}), two());
-    assert_eq!(Vec::from_iter(named("10.96.0.1").rights), [("10.96.0.1".to_owned(), Right::Named)]);
+    assert_eq!(Vec::from_iter(named("10.96.0.1").rights), [("10.96.0.1".to_owned(), Precedence::Named)]);
     assert!(named("10.96.0.7").rights.is_empty(), "its own");
     // Nobody takes questions from the DNS server.
     assert_eq!(named("10.96.0.10"), fragment_of(json!({}), two()));

@@ -1,4 +1,4 @@
-//! The commands that bring the kernel from what it holds to what it is to hold.
+//! Builds the `nft` script that takes the kernel from the current to the desired state.
 
 use std::{borrow::Cow, collections::BTreeMap, fmt::Write};
 

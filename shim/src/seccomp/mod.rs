@@ -1,10 +1,9 @@
-//! Seccomp: which system calls a container's processes may make.
+//! Seccomp filters, which restrict the system calls of a container's processes.
 //!
-//! In: `linux.seccomp` of a bundle's `config.json`, as the OCI has it. Out: a program for the kernel ([`program`], pure),
-//! installed in the last moment before a process becomes the container's. libcontainer would leave that to a C library,
-//! and forgets it for commands that are run in a container.
-//! Without `no_new_privs` the kernel asks for CAP_SYS_ADMIN: the process holds it until it becomes the container's, not
-//! longer, for it is not in the bounding set. What it may gain later (setuid programs) stays as it is without a filter.
+//! Compiles `linux.seccomp` from the bundle's OCI `config.json` to a BPF program ([`program`], pure) and installs it just before
+//! `exec`. libcontainer would delegate this to a C library, and omits it for commands executed in a running container.
+//! Without `no_new_privs` the kernel requires CAP_SYS_ADMIN: the process holds it only until `exec`, because it is not in the
+//! bounding set. The privileges that it can gain later (setuid programs) are the same as without a filter.
 //!
 //! The compiler is our own because the Rust seccomp crates cannot express a whole OCI profile: several actions in one filter.
 
@@ -35,7 +34,7 @@ pub struct Filter {
 pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
     let Some(seccomp) = config.pointer("/linux/seccomp") else { return Ok(None) };
     let seccomp: LinuxSeccomp =
-        serde_json::from_value(seccomp.clone()).map_err(|error| format!("cannot understand the seccomp profile: {error}"))?;
+        serde_json::from_value(seccomp.clone()).map_err(|error| format!("cannot parse the seccomp profile: {error}"))?;
     let profile = profile(&seccomp, &numbers::by_name())?;
     let program = program::program(&profile).ok_or("the seccomp profile is too long for the kernel")?;
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
@@ -75,15 +74,20 @@ fn beyond(seccomp: &LinuxSeccomp) -> Result<u32, String> {
 
 fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32, String> {
     if action == LinuxSeccompAction::ScmpActNotify {
-        return Err("the seccomp profile asks an agent (SCMP_ACT_NOTIFY), and there is none".to_owned());
+        return Err("the seccomp profile uses SCMP_ACT_NOTIFY, which is not supported".to_owned());
     }
     Ok(action.as_u32(errno.map(|errno| errno & libc::SECCOMP_RET_DATA)))
 }
 
 fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>, String> {
     let verdict = verdict(syscall.action(), syscall.errno_ret())?;
-    let conditions =
-        syscall.args().iter().flatten().map(condition).collect::<Option<Vec<_>>>().ok_or("a system call has six arguments")?;
+    let conditions = syscall
+        .args()
+        .iter()
+        .flatten()
+        .map(condition)
+        .collect::<Option<Vec<_>>>()
+        .ok_or("a system call has at most six arguments")?;
     let twice = (0..6).any(|argument| conditions.iter().filter(|condition| condition.argument == argument).count() > 1);
     if twice {
         // Two conditions on one argument mean either, as runc has it.
@@ -155,7 +159,7 @@ mod tests {
     fn what_cannot_be_done_is_said() {
         let refused = |seccomp: Value| of_bundle(&json!({"linux": {"seccomp": seccomp}})).err().unwrap_or_default();
         assert!(refused(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
-        assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot understand"));
+        assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));
         let argument = json!([{"index": 6, "value": 1, "op": "SCMP_CMP_EQ"}]);
         let syscalls = json!([{"names": ["read"], "action": "SCMP_ACT_KILL", "args": argument}]);
         assert!(refused(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": syscalls})).contains("six arguments"));

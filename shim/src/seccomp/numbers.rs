@@ -1,4 +1,4 @@
-//! Numbers of system calls by name, on the architecture that this is compiled for.
+//! System call numbers by name, for the target architecture.
 
 use std::collections::BTreeMap;
 

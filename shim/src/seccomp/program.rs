@@ -1,8 +1,7 @@
-//! A seccomp profile as a program for the kernel's classic BPF machine. Pure.
+//! Compiles a seccomp profile to classic BPF. Pure.
 //!
-//! In: rules for system calls by number. Out: instructions that look at the architecture, find the call's number by
-//! halving, compare arguments where rules want it, and return the verdict. What a number means does not change on the way
-//! to the next one that has other rules, so neighbours with the same rules are one range.
+//! The program checks the architecture, finds the system call number by binary search, compares arguments where rules require it,
+//! and returns the action. Consecutive numbers with the same rules are merged into one range.
 
 use std::collections::BTreeMap;
 
@@ -157,7 +156,7 @@ fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     };
     let mut code = Vec::new();
     for rule in &range.rules {
-        code.extend(judge(rule)?);
+        code.extend(compile_rule(rule)?);
         if rule.conditions.is_empty() {
             return Some(code);
         }
@@ -178,7 +177,7 @@ enum To {
 }
 
 /// Returns the verdict where all conditions are true; else goes on behind.
-fn judge(rule: &Rule) -> Option<Vec<sock_filter>> {
+fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
     let parts: Vec<_> = rule.conditions.iter().map(|condition| compare(*condition)).collect();
     let length = parts.iter().map(Vec::len).sum::<usize>() + 1;
     let mut code = Vec::with_capacity(length);

@@ -1,6 +1,7 @@
-//! `kontiki apiserver`: an API server alone, on an etcd or on Kontiki's own store, with kube-apiserver's flags.
+//! `kontiki apiserver`: a standalone API server with kube-apiserver's flags, backed by etcd or by Kontiki's store.
 
 mod audit_flags;
+mod auth_flags;
 mod flags;
 mod options;
 
@@ -71,7 +72,7 @@ async fn serve(choice: Choice) -> Result<()> {
     }
     let is_given = |flag: &str| choice.plan.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
     if is_given("audit-log-path") && !is_given("audit-policy-file") {
-        tracing::warn!("without --audit-policy-file nothing is recorded in --audit-log-path");
+        tracing::warn!("without --audit-policy-file no events are written to --audit-log-path");
     }
     let server = choice.plan.prepare()?;
     let store = Remote::new(&choice.members, &choice.store_files).context("--etcd-servers")?;

@@ -1,6 +1,6 @@
-//! From flags to what the server is made of.
+//! Validates the flags and converts them to the API server's options.
 
-mod outside;
+mod external;
 
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
@@ -167,7 +167,7 @@ impl Reader<'_> {
             let is_served = name == "api/ga" || registry::all().iter().any(|resource| resource.key.api_version() == version);
             if !is_served || wanted != "true" {
                 self.wrong(format!(
-                    "--runtime-config={entry} cannot be honoured: the versions are served that Kubernetes 1.36 serves by default"
+                    "--runtime-config={entry} cannot be honoured: only the default API versions of Kubernetes 1.36 are served"
                 ));
             }
         }
@@ -198,7 +198,7 @@ impl Reader<'_> {
             // The others are what it was called before.
             [issuer, ..] => Some(issuer.clone()),
             [] => {
-                self.wrong("--service-account-issuer must be specified: it stands in service accounts' tokens");
+                self.wrong("--service-account-issuer must be specified: it is the issuer of ServiceAccount tokens");
                 None
             }
         }
@@ -208,7 +208,7 @@ impl Reader<'_> {
         let others: Vec<_> = self.settings.list("service-account-key-file").into_iter().map(PathBuf::from).collect();
         let socket = self.settings.text("service-account-signing-endpoint").to_owned();
         if socket.is_empty() {
-            let key = self.required("service-account-signing-key-file", "it signs service accounts' tokens")?;
+            let key = self.required("service-account-signing-key-file", "it signs ServiceAccount tokens")?;
             return Some(Signing::Here { key, others });
         }
         if !others.is_empty() || self.settings.is_given("service-account-signing-key-file") {
@@ -293,7 +293,7 @@ impl Reader<'_> {
             names("group-headers"),
             names("extra-headers-prefix"),
         );
-        let headers = self.value(headers, "requestheader-username-headers and the like")?;
+        let headers = self.value(headers, "requestheader-username-headers and related flags")?;
         Some((authority, self.settings.list("requestheader-allowed-names"), headers))
     }
 
@@ -310,11 +310,11 @@ impl Reader<'_> {
         let requests = self.settings.number("max-requests-inflight") + self.settings.number("max-mutating-requests-inflight");
         let requests_max = u32::try_from(requests).unwrap_or(0);
         if requests_max == 0 {
-            self.wrong("--max-requests-inflight and --max-mutating-requests-inflight must be more than 0 together");
+            self.wrong("the sum of --max-requests-inflight and --max-mutating-requests-inflight must be greater than 0");
         }
         let users = self.users();
         if users.anonymous.is_some() && self.settings.is_given("anonymous-auth") {
-            self.wrong("--anonymous-auth cannot be set when --authentication-config says who is let in without credentials");
+            self.wrong("--anonymous-auth cannot be set when --authentication-config configures anonymous access");
         }
         let of_flag = if self.settings.is_on("anonymous-auth") { Anonymous::Everywhere } else { Anonymous::Nowhere };
         let mut choices = Choices {
@@ -400,7 +400,7 @@ impl Reader<'_> {
 fn own_address() -> Result<IpAddr, String> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| socket.connect(("192.0.2.1", 9)).map(|()| socket));
     let address = socket.and_then(|socket| socket.local_addr());
-    address.map(|address| address.ip()).map_err(|error| format!("it must be specified, for there is no default route ({error})"))
+    address.map(|address| address.ip()).map_err(|error| format!("must be specified because there is no default route ({error})"))
 }
 
 /// `CERT,KEY`, or `CERT,KEY:NAME,NAME`.

@@ -1,4 +1,4 @@
-//! `--discovery-token` and `--discovery-endpoints`: the members of a new cluster are found through another one.
+//! `--discovery-token` and `--discovery-endpoints`: bootstraps a cluster through another cluster, the discovery service.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,16 @@ use kontiki_store::{ClientFiles, Options, Remote};
 
 use crate::flags::Settings;
 
-/// Where the members meet.
+/// The discovery service and the new cluster's token.
 #[derive(Debug)]
-pub struct Meeting {
+pub struct Discovery {
     token: String,
     urls: Vec<String>,
     files: ClientFiles,
 }
 
-/// What the flags say, if they say anything.
-pub fn meeting(settings: &Settings) -> Result<Option<Meeting>, String> {
+/// Returns `None` if the flags do not configure discovery.
+pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
     let (token, endpoints) = (settings.text("discovery-token").to_owned(), settings.list("discovery-endpoints"));
     if token.is_empty() && endpoints.is_empty() {
         return Ok(None);
@@ -39,12 +39,12 @@ pub fn meeting(settings: &Settings) -> Result<Option<Meeting>, String> {
     let is_secure = files.ca.is_some() || files.identity.is_some() || !settings.is_on("discovery-insecure-transport");
     let scheme = if is_secure { "https" } else { "http" };
     let url = |endpoint: String| if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") };
-    Ok(Some(Meeting { token, urls: endpoints.into_iter().map(url).collect(), files }))
+    Ok(Some(Discovery { token, urls: endpoints.into_iter().map(url).collect(), files }))
 }
 
-impl Meeting {
+impl Discovery {
     /// Waits for the others and puts them into the options. Who was a member before knows them already.
-    pub async fn attend(&self, options: &mut Options) -> Result<()> {
+    pub async fn join(&self, options: &mut Options) -> Result<()> {
         if identity::read(&options.data_dir)?.is_some() {
             tracing::warn!("discovery token ignored since a cluster has already been initialized");
             return Ok(());
@@ -69,7 +69,7 @@ mod tests {
     fn a_meeting_has_a_token_and_a_place() {
         let given = |arguments: &[&str]| {
             let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-            meeting(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
+            from_settings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
         };
         assert!(given(&[]).unwrap().is_none());
         assert!(given(&["--discovery-token=t"]).is_err());

@@ -1,4 +1,4 @@
-//! Fail points over HTTP, as builds of etcd with gofail have them: for etcd's own suites, and for nobody who does not ask.
+//! The HTTP endpoint for failpoints, compatible with gofail builds of etcd. It is for etcd's test suites and is off by default.
 //! <https://github.com/etcd-io/gofail>
 
 use std::convert::Infallible;
@@ -21,13 +21,13 @@ const ADDRESS: &str = "GOFAIL_HTTP";
 const BODY_BYTES_MAX: usize = 4096;
 
 /// Does what the environment asks for, which is nothing mostly.
-pub(super) async fn offer() -> Result<()> {
+pub(super) async fn serve_if_enabled() -> Result<()> {
     if let Ok(text) = std::env::var(SET) {
         set_all(&text).map_err(anyhow::Error::msg).context(SET)?;
     }
     let Ok(address) = std::env::var(ADDRESS) else { return Ok(()) };
     let listener = TcpListener::bind(&address).await.with_context(|| format!("{ADDRESS}={address}"))?;
-    tracing::warn!(address, "whoever calls this address can end this member, or make it wait");
+    tracing::warn!(address, "failpoints are enabled: any client of this address can crash or stall this member");
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
             let server = hyper::server::conn::http1::Builder::new();
@@ -64,7 +64,7 @@ fn decide(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
         Method::PUT if name == "failpoints" => done(set_all(text)),
         Method::PUT => done(set(name, text)),
         Method::DELETE => done(set(name, "off")),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "ask by GET, set by PUT, take back by DELETE\n".to_owned()),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, "use GET to read, PUT to set and DELETE to clear a failpoint\n".to_owned()),
     }
 }
 

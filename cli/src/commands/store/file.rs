@@ -1,4 +1,4 @@
-//! etcd's YAML file: keys are flags, and groups of keys are those of sockets and of TLS towards clients and peers.
+//! Parses etcd's YAML configuration file. Keys are flag names; nested maps hold the socket, client TLS and peer TLS settings.
 
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 3] = [
 pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
     let value: Value = serde_norway::from_str(text).map_err(|error| format!("error parsing the configuration file: {error}"))?;
     let Some(map) = value.as_object() else {
-        return Err("the configuration file must hold a map of settings".to_owned());
+        return Err("the configuration file must contain a map of settings".to_owned());
     };
     let mut settings = Vec::new();
     for (key, value) in map {
@@ -73,11 +73,12 @@ fn plain(key: &str, value: &Value) -> Result<Option<String>, String> {
         Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
         Value::Number(_) | Value::Bool(_) => Ok(Some(value.to_string())),
         Value::Array(items) => {
-            let texts =
-                items.iter().map(|item| item.as_str().map(str::to_owned).ok_or_else(|| format!("{key}: a list of texts")));
+            let texts = items
+                .iter()
+                .map(|item| item.as_str().map(str::to_owned).ok_or_else(|| format!("{key}: must be a list of strings")));
             Ok(Some(texts.collect::<Result<Vec<_>, _>>()?.join(",")).filter(|text| !text.is_empty()))
         }
-        Value::Object(_) => Err(format!("{key}: must be text, a number, true or false")),
+        Value::Object(_) => Err(format!("{key}: must be a string, a number or a boolean")),
     }
 }
 

@@ -1,6 +1,6 @@
-//! `etcd gateway start`: one address that leads to a cluster's members, byte by byte.
+//! `etcd gateway start`: a TCP proxy that forwards connections from one address to the members of a cluster.
 //!
-//! Invariant: a member that did not answer comes last until its delay is over, so that no client waits for it.
+//! Invariant: a member that failed to accept a connection is tried last until its retry delay ends, so no client waits for it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,11 +14,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::Fate::{Honoured, Refused, Satisfied};
 use crate::flags::Kind::{Bool, Duration as Time, List, Text};
+use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Settings, Table, flag};
 
-const DISCOVERY: &str = "members are named by --endpoints; DNS is not asked for them";
+const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
 /// A member that takes longer to accept a connection is passed over.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Before the next connection is accepted where one failed: out of descriptors, mostly.
@@ -29,12 +29,12 @@ static TABLE: Table = Table {
         "",
         &[
             flag("listen-addr", Text, "127.0.0.1:23790", Honoured, "Address to listen on"),
-            flag("endpoints", List, "127.0.0.1:2379", Honoured, "The members' addresses"),
-            flag("retry-delay", Time, "1m0s", Honoured, "Time for which a member that did not answer comes last"),
-            flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS domain of a cluster"),
-            flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS service"),
-            flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Take what DNS says unchecked"),
-            flag("trusted-ca-file", Text, "", Satisfied(DISCOVERY), "Authorities of members that DNS names"),
+            flag("endpoints", List, "127.0.0.1:2379", Honoured, "Comma-separated addresses of the cluster's members"),
+            flag("retry-delay", Time, "1m0s", Honoured, "How long a member is tried last after a failed connection"),
+            flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS SRV domain used to discover the cluster"),
+            flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS SRV name used for discovery"),
+            flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Accept insecure SRV records"),
+            flag("trusted-ca-file", Text, "", Satisfied(DISCOVERY), "Path to the CA bundle for discovered members"),
         ],
     )],
     former: |_| None,
@@ -128,13 +128,13 @@ async fn serve(listener: TcpListener, members: Members, cancel: CancellationToke
             () = cancel.cancelled() => return,
         };
         match accepted {
-            Ok((client, _)) => drop(tokio::spawn(lead(client, members.clone(), cancel.clone()))),
+            Ok((client, _)) => drop(tokio::spawn(forward(client, members.clone(), cancel.clone()))),
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
     }
 }
 
-async fn lead(mut client: TcpStream, members: std::sync::Arc<Members>, cancel: CancellationToken) {
+async fn forward(mut client: TcpStream, members: std::sync::Arc<Members>, cancel: CancellationToken) {
     // Whom nobody serves sees a connection that ends.
     let Ok(mut member) = members.connect().await else { return };
     for stream in [&client, &member] {

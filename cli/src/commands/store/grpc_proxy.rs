@@ -1,4 +1,4 @@
-//! `etcd grpc-proxy start`: one address that leads each gRPC call to a member of a cluster.
+//! `etcd grpc-proxy start`: a proxy that forwards each gRPC call from one address to a member of a cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use anyhow::{Context, Result};
 use kontiki_store::tls::self_signed;
 use kontiki_store::{Address, ClientFiles, Relay, Remote, TlsFiles};
 
-use crate::flags::Fate::{Honoured, Refused, Satisfied};
 use crate::flags::Kind::{Bool, Duration as Time, List, Number, Text};
+use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Flag, Settings, Table, flag};
 
-const DISCOVERY: &str = "members are named by --endpoints; DNS is not asked for them";
-const KEEP_ALIVE: &str = "a member that does not answer is found by asking it twice a second";
-const REGISTRY: &str = "a proxy does not register itself with the cluster";
-const UNCHANGED: &str = "requests are passed on as they are";
+const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
+const KEEP_ALIVE: &str = "members are probed twice a second";
+const REGISTRY: &str = "the proxy does not register itself with the cluster";
+const UNCHANGED: &str = "requests are forwarded unchanged";
 
 static TABLE: Table = Table {
     groups: &[("", FLAGS)],
@@ -28,44 +28,74 @@ static TABLE: Table = Table {
 
 const FLAGS: &[Flag] = &[
     flag("listen-addr", Text, "127.0.0.1:23790", Honoured, "Address to listen on"),
-    flag("endpoints", List, "127.0.0.1:2379", Honoured, "The members' addresses"),
-    flag("endpoints-auto-sync-interval", Time, "0s", Honoured, "Time between questions who the members are; 0 is never"),
-    flag("cert", Text, "", Honoured, "Certificate towards members; it must have no common name"),
-    flag("key", Text, "", Honoured, "Its key"),
-    flag("cacert", Text, "", Honoured, "Authorities of members' certificates"),
-    flag("insecure-skip-tls-verify", Bool, "false", Honoured, "Trust any member"),
-    flag("cert-file", Text, "", Honoured, "Certificate towards clients"),
-    flag("key-file", Text, "", Honoured, "Its key"),
-    flag("trusted-ca-file", Text, "", Honoured, "Authorities of clients' certificates"),
-    flag("client-crl-file", Text, "", Honoured, "Clients' certificates that were revoked"),
-    flag("auto-tls", Bool, "false", Honoured, "Serve clients with a certificate of one's own"),
-    flag("self-signed-cert-validity", Number, "1", Honoured, "Years that a certificate of one's own is valid"),
-    flag("data-dir", Text, "default.proxy", Honoured, "Where a certificate of one's own is kept"),
-    flag("listen-cipher-suites", Text, "", Honoured, "Cipher suites of TLS 1.2 towards clients"),
-    flag("tls-min-version", Text, "TLS1.2", Honoured, "Least version of TLS"),
-    flag("tls-max-version", Text, "", Honoured, "Greatest version of TLS"),
-    flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS domain of a cluster"),
-    flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS service"),
-    flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Take what DNS says unchecked"),
-    flag("metrics-addr", Text, "", Refused("the members' own metrics tell what is asked of them"), "Address for metrics"),
-    flag("dial-keepalive-time", Time, "0s", Satisfied(KEEP_ALIVE), "Time after which a silent member is pinged"),
-    flag("dial-keepalive-timeout", Time, "20s", Satisfied(KEEP_ALIVE), "Time that a member may take to answer a ping"),
-    flag("permit-without-stream", Bool, "false", Satisfied(KEEP_ALIVE), "Ping members of whom nothing is asked"),
-    flag("advertise-client-url", Text, "127.0.0.1:23790", Satisfied(REGISTRY), "Address that clients are told"),
-    flag("resolver-prefix", Text, "", Refused(REGISTRY), "Where proxies register themselves"),
-    flag("resolver-ttl", Number, "0", Refused(REGISTRY), "Seconds for which they do"),
-    flag("namespace", Text, "", Refused(UNCHANGED), "What is put before all keys"),
-    flag("experimental-serializable-ordering", Bool, "false", Refused(UNCHANGED), "Let no read go back in time"),
-    flag("experimental-leasing-prefix", Text, "", Refused(UNCHANGED), "Keep what was read under leases"),
-    flag("experimental-enable-grpc-logging", Bool, "false", Refused("the members' logs tell what is slow"), "Log each request"),
-    flag("enable-pprof", Bool, "false", Satisfied("there is no Go runtime to look at"), "Serve Go's profiles"),
-    flag("debug", Bool, "false", Satisfied("KONTIKI_LOG says how much is logged"), "Log more"),
-    flag("max-send-bytes", Number, "1572864", Satisfied("the members bound their requests"), "Bytes of a request"),
-    flag("max-recv-bytes", Number, "2147483647", Satisfied("the members bound their answers"), "Bytes of an answer"),
-    flag("max-concurrent-streams", Number, "4294967295", Satisfied("200 on a connection"), "Streams of a client"),
-    flag("grpc-keepalive-min-time", Time, "5s", Satisfied("no client is disconnected for pinging often"), "Time between pings"),
-    flag("grpc-keepalive-interval", Time, "2h0m0s", Satisfied("the system finds clients that are gone"), "Time between pings"),
-    flag("grpc-keepalive-timeout", Time, "20s", Satisfied("the system finds clients that are gone"), "Time for an answer"),
+    flag("endpoints", List, "127.0.0.1:2379", Honoured, "Comma-separated addresses of the cluster's members"),
+    flag("endpoints-auto-sync-interval", Time, "0s", Honoured, "Interval between member list refreshes; 0 disables them"),
+    flag("cert", Text, "", Honoured, "Path to the client certificate presented to members; its common name must be empty"),
+    flag("key", Text, "", Honoured, "Path to the private key for --cert"),
+    flag("cacert", Text, "", Honoured, "Path to the CA bundle that verifies the members' certificates"),
+    flag("insecure-skip-tls-verify", Bool, "false", Honoured, "Do not verify the members' certificates"),
+    flag("cert-file", Text, "", Honoured, "Path to the TLS serving certificate for client connections"),
+    flag("key-file", Text, "", Honoured, "Path to the private key for --cert-file"),
+    flag("trusted-ca-file", Text, "", Honoured, "Path to the CA bundle that verifies client certificates"),
+    flag("client-crl-file", Text, "", Honoured, "Path to the revocation list (CRL) for client certificates"),
+    flag("auto-tls", Bool, "false", Honoured, "Serve clients with a generated self-signed certificate"),
+    flag("self-signed-cert-validity", Number, "1", Honoured, "Validity of generated self-signed certificates, in years"),
+    flag("data-dir", Text, "default.proxy", Honoured, "Directory for the generated self-signed certificate"),
+    flag("listen-cipher-suites", Text, "", Honoured, "Comma-separated TLS 1.2 cipher suites for client connections"),
+    flag("tls-min-version", Text, "TLS1.2", Honoured, "Minimum TLS version: TLS1.2 or TLS1.3"),
+    flag("tls-max-version", Text, "", Honoured, "Maximum TLS version: TLS1.2 or TLS1.3"),
+    flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS SRV domain used to discover the cluster"),
+    flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS SRV name used for discovery"),
+    flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Accept insecure SRV records"),
+    flag("metrics-addr", Text, "", Refused("the members' own metrics cover the proxied requests"), "Address to serve metrics on"),
+    flag("dial-keepalive-time", Time, "0s", Satisfied(KEEP_ALIVE), "Idle time after which a member is pinged"),
+    flag("dial-keepalive-timeout", Time, "20s", Satisfied(KEEP_ALIVE), "Timeout for a member's response to a ping"),
+    flag("permit-without-stream", Bool, "false", Satisfied(KEEP_ALIVE), "Ping members even without active streams"),
+    flag("advertise-client-url", Text, "127.0.0.1:23790", Satisfied(REGISTRY), "Address to advertise to clients"),
+    flag("resolver-prefix", Text, "", Refused(REGISTRY), "Key prefix under which proxies register"),
+    flag("resolver-ttl", Number, "0", Refused(REGISTRY), "TTL of the proxy's registration, in seconds"),
+    flag("namespace", Text, "", Refused(UNCHANGED), "Prefix to add to all keys"),
+    flag(
+        "experimental-serializable-ordering",
+        Bool,
+        "false",
+        Refused(UNCHANGED),
+        "Keep revisions of serializable reads monotonic",
+    ),
+    flag("experimental-leasing-prefix", Text, "", Refused(UNCHANGED), "Key prefix for lease-based read caching"),
+    flag("experimental-enable-grpc-logging", Bool, "false", Refused("the members log slow requests"), "Log every request"),
+    flag("enable-pprof", Bool, "false", Satisfied("there is no Go runtime to profile"), "Serve Go profiling data"),
+    flag("debug", Bool, "false", Satisfied("KONTIKI_LOG sets the log level"), "Enable debug logging"),
+    flag("max-send-bytes", Number, "1572864", Satisfied("the members limit the size of requests"), "Maximum request size"),
+    flag("max-recv-bytes", Number, "2147483647", Satisfied("the members limit the size of responses"), "Maximum response size"),
+    flag(
+        "max-concurrent-streams",
+        Number,
+        "4294967295",
+        Satisfied("the limit is 200 per connection"),
+        "Maximum concurrent streams per client connection",
+    ),
+    flag(
+        "grpc-keepalive-min-time",
+        Time,
+        "5s",
+        Satisfied("clients are never disconnected for pinging too often"),
+        "Minimum interval between client pings",
+    ),
+    flag(
+        "grpc-keepalive-interval",
+        Time,
+        "2h0m0s",
+        Satisfied("the operating system detects dead clients"),
+        "Interval between pings to clients",
+    ),
+    flag(
+        "grpc-keepalive-timeout",
+        Time,
+        "20s",
+        Satisfied("the operating system detects dead clients"),
+        "Timeout for a client's response to a ping",
+    ),
 ];
 
 /// Runs the subcommand until it is told to end.
@@ -75,19 +105,19 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
         print!("Usage:\n\n  etcd grpc-proxy start [flags]\n\n{}", TABLE.help());
         return Ok(ExitCode::SUCCESS);
     }
-    let choice = Settings::new(&TABLE, &flags, &BTreeMap::new());
-    let choice = choice.and_then(|settings| choose(&settings).map_err(|mistake| vec![mistake]));
-    let choice = match choice {
-        Ok(choice) => choice,
+    let config = Settings::new(&TABLE, &flags, &BTreeMap::new());
+    let config = config.and_then(|settings| configure(&settings).map_err(|mistake| vec![mistake]));
+    let config = match config {
+        Ok(config) => config,
         Err(mistakes) => return Ok(super::refuse(&mistakes)),
     };
     super::logging::start_default().map_err(anyhow::Error::msg)?;
-    crate::commands::runtime()?.block_on(serve(choice))
+    crate::commands::runtime()?.block_on(serve(config))
 }
 
-/// What the flags come to.
+/// The proxy's validated settings.
 #[derive(Debug)]
-struct Choice {
+struct Config {
     listen: String,
     members: Vec<String>,
     files: ClientFiles,
@@ -95,7 +125,7 @@ struct Choice {
     follow: Duration,
 }
 
-fn choose(settings: &Settings) -> Result<Choice, String> {
+fn configure(settings: &Settings) -> Result<Config, String> {
     let path = |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
     let trusts_anyone = settings.is_on("insecure-skip-tls-verify");
     let files = ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
@@ -103,7 +133,7 @@ fn choose(settings: &Settings) -> Result<Choice, String> {
         // A member takes the name for the user's, and would take everybody behind the proxy for this one.
         let name = kontiki_store::tls::common_name(cert).map_err(|error| format!("--cert {cert:?}: {error}"))?;
         if let Some(name) = name.filter(|name| !name.is_empty()) {
-            return Err(format!("cert has non empty Common Name ({name}): clients would all be that user"));
+            return Err(format!("cert has non empty Common Name ({name}): all clients would be authenticated as that user"));
         }
     }
     let scheme = if trusts_anyone || files.ca.is_some() || files.identity.is_some() { "https" } else { "http" };
@@ -125,22 +155,22 @@ fn choose(settings: &Settings) -> Result<Choice, String> {
         super::options::versions(settings, &settings.list("listen-cipher-suites"), identity)?;
     }
     let members = settings.list("endpoints").into_iter().map(url).collect();
-    Ok(Choice { listen, members, files, identity, follow: settings.duration("endpoints-auto-sync-interval") })
+    Ok(Config { listen, members, files, identity, follow: settings.duration("endpoints-auto-sync-interval") })
 }
 
-async fn serve(choice: Choice) -> Result<ExitCode> {
+async fn serve(config: Config) -> Result<ExitCode> {
     let cancel = crate::commands::until_signal()?;
-    let remote = Remote::new(&choice.members, &choice.files).context("--endpoints")?;
-    let address = Address::Port(choice.listen);
-    let relay = Relay::bind(remote.clone(), &address, choice.identity.as_ref()).await;
+    let remote = Remote::new(&config.members, &config.files).context("--endpoints")?;
+    let address = Address::Port(config.listen);
+    let relay = Relay::bind(remote.clone(), &address, config.identity.as_ref()).await;
     let relay = relay.with_context(|| format!("cannot serve on {address}"))?;
-    tracing::info!(%address, endpoints = choice.members.join(","), "started gRPC proxy");
+    tracing::info!(%address, endpoints = config.members.join(","), "started gRPC proxy");
     crate::init_daemon::ready();
     let following = async {
-        if choice.follow.is_zero() {
+        if config.follow.is_zero() {
             std::future::pending::<()>().await;
         } else {
-            remote.follow_members(choice.follow, &choice.files).await;
+            remote.follow_members(config.follow, &config.files).await;
         }
     };
     tokio::select! {
@@ -155,9 +185,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn given(arguments: &[&str]) -> Result<Choice, Vec<String>> {
+    fn given(arguments: &[&str]) -> Result<Config, Vec<String>> {
         let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        choose(&Settings::new(&TABLE, &arguments, &BTreeMap::new())?).map_err(|mistake| vec![mistake])
+        configure(&Settings::new(&TABLE, &arguments, &BTreeMap::new())?).map_err(|mistake| vec![mistake])
     }
 
     #[test]
@@ -166,7 +196,7 @@ mod tests {
         let secure = given(&["--endpoints=a:1,http://b:2", "--cacert=c"]).unwrap();
         assert_eq!(secure.members, ["https://a:1", "http://b:2"]);
         let refused = given(&["--namespace=a/"]).unwrap_err();
-        assert_eq!(refused, ["--namespace cannot be honoured: requests are passed on as they are"]);
+        assert_eq!(refused, ["--namespace cannot be honoured: requests are forwarded unchanged"]);
         assert!(given(&["--cert-file=a"]).is_err());
     }
 

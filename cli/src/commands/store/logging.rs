@@ -1,4 +1,4 @@
-//! Log lines with the fields that etcd's have, so that what reads those reads these.
+//! Log output with the same fields as etcd's, so that tools that parse etcd's logs can parse these.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -33,7 +33,7 @@ pub fn start(settings: &Settings) -> Result<(), String> {
     let json = match settings.text("log-format") {
         "json" => true,
         "console" => false,
-        other => return Err(format!("unrecognized log format {other:?}: json or console")),
+        other => return Err(format!("unrecognized log format {other:?}: expected json or console")),
     };
     // openraft tells each heartbeat that fails, dozens of lines a second while a member is away, and rustls each connection of a
     // client that names an address as its server, as Node's do. Libraries never say more than the flag allows.

@@ -1,14 +1,14 @@
-//! `kontiki store`, or the binary under the name `etcd`: one member of a store, with etcd's flags.
+//! `kontiki store`, or the binary invoked as `etcd`: runs one store member, with etcd's flags.
 
 mod discovery;
 mod fail_points;
 mod file;
 mod flags;
 mod gateway;
-mod greeting;
 mod grpc_proxy;
 mod logging;
 mod options;
+mod startup_log;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -17,7 +17,7 @@ use anyhow::Result;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options, Service};
 
-use self::discovery::Meeting;
+use self::discovery::Discovery;
 use crate::flags::{Settings, variables};
 
 /// By which Go's programs are asked to tell what comes over HTTP/2; whom a client asks for is what people look for in it.
@@ -69,15 +69,15 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     if let Err(mistake) = logging::start(&settings) {
         return Ok(refuse(&[mistake]));
     }
-    let meeting = discovery::meeting(&settings).map_err(|mistake| vec![mistake]);
-    match meeting.and_then(|meeting| Ok((options::options(&settings)?, meeting))) {
-        Ok((mut options, meeting)) => {
+    let discovery = discovery::from_settings(&settings).map_err(|mistake| vec![mistake]);
+    match discovery.and_then(|discovery| Ok((options::options(&settings)?, discovery))) {
+        Ok((mut options, discovery)) => {
             options.transcript = is_etcd.then(|| settings.number("max-wals").max(0) as u64);
             options.tells_authorities =
                 std::env::var("GODEBUG").is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
-            greeting::tell(&settings, &options);
+            startup_log::log(&settings, &options);
             let worth = settings.number("bootstrap-defrag-threshold-megabytes");
-            super::server_runtime()?.block_on(serve(options, meeting, worth))
+            super::server_runtime()?.block_on(serve(options, discovery, worth))
         }
         Err(mistakes) => {
             for error in &mistakes {
@@ -117,12 +117,12 @@ fn refuse(mistakes: &[String]) -> ExitCode {
     ExitCode::from(2)
 }
 
-async fn serve(mut options: Options, meeting: Option<Meeting>, worth_megabytes: i64) -> Result<ExitCode> {
+async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabytes: i64) -> Result<ExitCode> {
     let cancel = super::until_signal()?;
-    fail_points::offer().await?;
-    if let Some(meeting) = meeting {
+    fail_points::serve_if_enabled().await?;
+    if let Some(discovery) = discovery {
         let met = tokio::select! {
-            met = meeting.attend(&mut options) => met,
+            met = discovery.join(&mut options) => met,
             () = cancel.cancelled() => return Ok(ExitCode::SUCCESS),
         };
         if let Err(error) = met {
@@ -173,8 +173,8 @@ async fn defragment(store: &Handle, worth_megabytes: i64) {
         return;
     }
     match store.defragment().await {
-        Ok(()) => tracing::info!(free_bytes = free, "finished defragmenting at the start"),
-        Err(error) => tracing::warn!(%error, "cannot defragment at the start"),
+        Ok(()) => tracing::info!(free_bytes = free, "finished defragmenting at startup"),
+        Err(error) => tracing::warn!(%error, "cannot defragment at startup"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! A user's connection to an API server, with as little work of its own as HTTP/2 over TLS takes.
+//! A client connection to an API server that does the minimum work needed for HTTP/2 over TLS.
 
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ pub struct Connection(Http2<TlsStream<TcpStream>>);
 impl Connection {
     /// Connects, as the user whom the configuration names.
     pub async fn open(config: &HttpsConfig) -> Result<Self> {
-        let server: Uri = config.servers.first().context("no server")?.parse()?;
-        let host = server.host().context("a server without a host")?.trim_matches(['[', ']']);
+        let server: Uri = config.servers.first().context("no server is configured")?.parse()?;
+        let host = server.host().context("the server URL has no host")?.trim_matches(['[', ']']);
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
         let stream = TlsConnector::from(Arc::new(tls(config)?)).connect(ServerName::try_from(host.to_owned())?, stream).await?;
@@ -81,7 +81,7 @@ impl Connection {
                 return Ok(());
             }
         }
-        ensure!(has_begun, "an answer without a word");
+        ensure!(has_begun, "the response body is empty");
         Ok(())
     }
 }
@@ -93,7 +93,7 @@ fn tls(config: &HttpsConfig) -> Result<rustls::ClientConfig> {
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let identity = config.identity.clone().context("no certificate of a user")?;
+    let identity = config.identity.clone().context("no client certificate is configured")?;
     let mut tls = builder.with_root_certificates(roots).with_client_cert_resolver(identity);
     tls.alpn_protocols = vec![b"h2".to_vec()];
     Ok(tls)

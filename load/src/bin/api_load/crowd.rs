@@ -1,5 +1,6 @@
-//! What a cluster gathers over the years: definitions, webhooks and policies of other people's kinds, pods on many nodes, ConfigMaps.
-//! It stays, so that any other work can be measured beside it; and there are requests that only such a cluster makes dear.
+//! The `crowd-` workloads. They fill the server like a long-lived cluster: CRDs, webhooks and policies for third-party kinds,
+//! pods on many nodes, and ConfigMaps. The objects are not deleted, so other workloads can be measured against them; some
+//! requests are expensive only in such a cluster.
 
 use std::sync::Arc;
 
@@ -15,12 +16,12 @@ use kontiki_api::{
 use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 
-use crate::{connection::Request, subject::JSON, work::Run};
+use crate::{connection::Request, subject::JSON, workloads::Run};
 
 /// The word that asks for it, and the namespace of its objects.
 pub const CROWD: &str = "crowd";
 /// What can be asked of it.
-pub const WORKS: [&str; 7] = ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
+pub const WORKLOADS: [&str; 7] = ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
 
 const GROUPS: usize = 50;
 const DEFINITIONS: usize = 500;
@@ -61,10 +62,15 @@ async fn create(admin: &Client, key: ResourceKey, count: usize, object: impl Fn(
         Err(error) if !error.is_already_exists() => Err(error),
         _ => Ok(()),
     };
-    stream::iter(0..count).map(one).buffer_unordered(AT_ONCE).try_collect().await.with_context(|| format!("make {}", key.plural))
+    stream::iter(0..count)
+        .map(one)
+        .buffer_unordered(AT_ONCE)
+        .try_collect()
+        .await
+        .with_context(|| format!("create {}", key.plural))
 }
 
-/// Does one of [`WORKS`], and prints a line about it.
+/// Does one of [`WORKLOADS`], and prints a line about it.
 pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
     let request = move |_: &Run, worker: usize, number: usize| {
         let some = |count: usize| name((worker * 31 + number) % count);

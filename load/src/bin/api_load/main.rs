@@ -1,19 +1,19 @@
-//! Load on any Kubernetes API server: `api_load KUBECONFIG CLIENTS SECONDS [WORK ...]`.
+//! A load generator for any Kubernetes API server: `api_load KUBECONFIG CLIENTS SECONDS [WORK ...]`.
 //!
-//! WORK is `create`, `get`, `patch`, `apply`, `list`, `gzip` (a list that is compressed), `table` (one for a person), `metadata`
-//! (one of metadata alone) or `watch`: on ConfigMaps, with `pod-` before it on pods, with `custom-` on custom resources; without any, all.
-//! Objects of one KB lie in a namespace of their own, which is deleted at the end. Reads and patches meet 500 objects made
-//! beforehand; `watch` opens 200 watches and writes 500 objects past them. One line a piece of work: how many a second, and the
-//! median and 99th percentile of the time that one took.
+//! WORK is `create`, `get`, `patch`, `apply`, `list`, `gzip` (a compressed list), `table` (a list as a Table), `metadata` (a
+//! metadata-only list) or `watch`; the default is all. They use ConfigMaps, or pods with the prefix `pod-`, or custom resources
+//! with `custom-`. Objects are 1 KB and live in a dedicated namespace, which is deleted at the end. Reads and patches use 500
+//! objects created beforehand; `watch` opens 200 watches and writes 500 objects. Each workload prints one line: the rate per
+//! second, and the median and 99th percentile latency.
 //!
-//! `crowd-` with `named`, `labelled`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` is done only where it is asked for: it
-//! fills the server with what a large cluster has, and that stays (`crowd.rs`).
+//! `crowd-` followed by `named`, `labelled`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` runs only on request: it
+//! fills the server with the objects of a large cluster and leaves them there (`crowd.rs`).
 
 mod connection;
 mod crowd;
-mod seen;
+mod event_ages;
 mod subject;
-mod work;
+mod workloads;
 
 use std::{
     sync::Arc,
@@ -29,10 +29,10 @@ use kontiki_client::{Client, DeleteOptions};
 use kontiki_load::cluster::configuration;
 use serde_json::{Value, json};
 use subject::Subject;
-use work::{Run, WORKS};
+use workloads::{Run, WORKLOADS};
 
 /// How long the deletion of objects may stand still.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two looks at it.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a new definition is left alone: kube-apiserver holds up writes for its first five seconds. It stays for the next run.
@@ -42,16 +42,16 @@ const ESTABLISHING: Duration = Duration::from_secs(6);
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [kubeconfig, clients, seconds, wanted @ ..] = arguments.as_slice() else {
-        anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[pod-|custom-]{} ...]", WORKS.join("|"));
+        anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[pod-|custom-]{} ...]", WORKLOADS.join("|"));
     };
-    let of_crowd = |word: &str| crowd::WORKS.into_iter().find(|work| word == format!("{CROWD}-{work}"));
+    let of_crowd = |word: &str| crowd::WORKLOADS.into_iter().find(|work| word == format!("{CROWD}-{work}"));
     let is_known = |word: &str| {
         let mut works = Subject::ALL.iter().filter_map(|subject| word.strip_prefix(subject.prefix()));
-        works.any(|work| WORKS.contains(&work)) || of_crowd(word).is_some()
+        works.any(|work| WORKLOADS.contains(&work)) || of_crowd(word).is_some()
     };
     if let Some(unknown) = wanted.iter().find(|word| !is_known(word)) {
-        let (works, crowd) = (WORKS.join(", "), crowd::WORKS.join(", "));
-        anyhow::bail!("{unknown} is no work; there are {works}, also with pod- or custom- before them, and with crowd- {crowd}");
+        let (works, crowd) = (WORKLOADS.join(", "), crowd::WORKLOADS.join(", "));
+        anyhow::bail!("unknown workload {unknown}; expected {works} (optional prefix pod- or custom-), or crowd- with {crowd}");
     }
     let config = configuration(kubeconfig)?;
     let (clients, duration) = (clients.parse().context("CLIENTS")?, Duration::from_secs(seconds.parse().context("SECONDS")?));
@@ -63,7 +63,7 @@ async fn main() -> Result<()> {
     }
     for subject in Subject::ALL {
         let is_wanted = |work: &&str| wanted.is_empty() || wanted.contains(&format!("{}{work}", subject.prefix()));
-        let works: Vec<&str> = WORKS.into_iter().filter(is_wanted).collect();
+        let works: Vec<&str> = WORKLOADS.into_iter().filter(is_wanted).collect();
         if works.is_empty() {
             continue;
         }
@@ -73,7 +73,7 @@ async fn main() -> Result<()> {
         let outcome = run.all(&works).await;
         // The figures are good all the same.
         if let Err(error) = clean_up(&run, &admin).await {
-            eprintln!("the namespace {} stays: {error:#}", run.namespace);
+            eprintln!("cannot delete namespace {}: {error:#}", run.namespace);
         }
         outcome?;
     }
@@ -83,7 +83,7 @@ async fn main() -> Result<()> {
 /// Makes the namespace, and what its objects need.
 async fn prepare(run: &Run, admin: &Client) -> Result<()> {
     let named = |name: &str| json!({"metadata": {"name": name}});
-    admin.create::<Value>(NAMESPACES, "", &named(&run.namespace)).await.context("make a namespace")?;
+    admin.create::<Value>(NAMESPACES, "", &named(&run.namespace)).await.context("create a namespace")?;
     let made = match run.subject {
         Subject::ConfigMap => return Ok(()),
         // A server without controllers makes none.
@@ -117,7 +117,7 @@ async fn clean_up(run: &Run, admin: &Client) -> Result<()> {
         if count < left {
             (left, since) = (count, Instant::now());
         }
-        ensure!(since.elapsed() < PATIENCE, "{left} objects are not deleted");
+        ensure!(since.elapsed() < STALL_TIMEOUT, "deletion stalled with {left} objects left");
         tokio::time::sleep(PAUSE).await;
     }
 }

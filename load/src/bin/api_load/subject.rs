@@ -1,4 +1,4 @@
-//! The objects that load is made of, each in the encoding in which its usual clients speak of it.
+//! The objects that the workloads use, each in the encoding that its usual clients use.
 
 use anyhow::{Context, Result};
 use kontiki_api::{
@@ -7,7 +7,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use crate::seen::{SENT, now_micros};
+use crate::event_ages::{SENT, now_micros};
 
 /// JSON's media type.
 pub const JSON: &str = "application/json";
@@ -68,10 +68,10 @@ impl Subject {
             Self::Custom => object["spec"] = widget(&sent),
         }
         let bytes = match self {
-            Self::Pod => protobuf::encode::encode_any(&object).context("a pod has no protobuf")?.to_vec(),
+            Self::Pod => protobuf::encode::encode_any(&object).context("cannot encode the pod as protobuf")?.to_vec(),
             Self::ConfigMap | Self::Custom => serde_json::to_vec(&object)?,
         };
-        let place = |text: &str| memchr::memmem::find(&bytes, text.as_bytes()).context("a template without its places");
+        let place = |text: &str| memchr::memmem::find(&bytes, text.as_bytes()).context("the template lacks a placeholder");
         Ok(Template { name: place(NAME)?, time: place(TIME)?, bytes })
     }
 
@@ -84,7 +84,7 @@ impl Subject {
                 "/status",
                 "application/strategic-merge-patch+json",
                 format!(
-                    r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/Seen","status":"True","message":"{word}"}}]}}}}"#
+                    r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/EventAges","status":"True","message":"{word}"}}]}}}}"#
                 ),
             ),
             Self::Custom => ("/status", MERGE, format!(r#"{{"status":{{"message":"{word}"}}}}"#)),

@@ -1,4 +1,4 @@
-//! A service that does nothing: how fast tonic answers on this machine, measured by the same clients.
+//! A no-op KV service that shows how fast tonic can respond on this machine, measured with the same clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

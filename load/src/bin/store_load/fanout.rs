@@ -1,4 +1,4 @@
-//! Watchers of one prefix on few connections, puts past them, and when each watcher saw each put.
+//! Watch fan-out: many watchers of one prefix on a few connections, and the delay until each watcher receives each put.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ impl Clock {
     }
 
     fn since(self, value: &[u8]) -> anyhow::Result<Duration> {
-        let stamp = value.first_chunk::<STAMP_BYTES>().context("an event without its time")?;
+        let stamp = value.first_chunk::<STAMP_BYTES>().context("an event has no timestamp")?;
         Ok(self.0.elapsed().saturating_sub(Duration::from_nanos(u64::from_be_bytes(*stamp))))
     }
 }
@@ -82,7 +82,7 @@ async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::R
     wire.begin("/etcdserverpb.Watch/Watch", &prefixes.iter().map(request).collect::<Vec<_>>(), true).await?;
     for _ in prefixes {
         let answer = next(&mut wire).await?;
-        anyhow::ensure!(answer.created && !answer.canceled, "no watch: {}", answer.cancel_reason);
+        anyhow::ensure!(answer.created && !answer.canceled, "the watch was not created: {}", answer.cancel_reason);
     }
     Ok(wire)
 }
@@ -96,7 +96,11 @@ pub async fn quiet(target: &Target) -> anyhow::Result<Vec<Wire>> {
     let mut streams = Vec::new();
     for number in 0..QUIET_CONNECTIONS {
         let prefixes: Vec<_> = (0..QUIET_WATCHES).map(|watch| format!("{}/quiet/{number}-{watch}", target.run)).collect();
-        streams.push(tokio::time::timeout(DEADLINE, begin(target, number, &prefixes)).await.context("watches do not begin")??);
+        streams.push(
+            tokio::time::timeout(DEADLINE, begin(target, number, &prefixes))
+                .await
+                .context("timed out starting the watches")??,
+        );
     }
     Ok(streams)
 }
@@ -128,7 +132,7 @@ impl Stream {
                     self.warm.fetch_add(1, Ordering::Relaxed);
                     continue;
                 }
-                let value = event.kv.context("an event without a key")?.value;
+                let value = event.kv.context("an event has no key")?.value;
                 seen.push((Instant::now(), self.clock.since(&value)?));
             }
         }
@@ -152,7 +156,7 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     for number in 0..CONNECTIONS {
         let share = watchers / CONNECTIONS + usize::from(number < watchers % CONNECTIONS);
         let opening = Stream::open(target, number, share, clock, warm.clone());
-        streams.push(tokio::time::timeout(DEADLINE, opening).await.context("watches do not begin")??);
+        streams.push(tokio::time::timeout(DEADLINE, opening).await.context("timed out starting the watches")??);
     }
     let following: Vec<_> = streams.into_iter().map(|stream| tokio::spawn(stream.follow(puts))).collect();
     let mut link = Link::new(target, 0);
@@ -161,7 +165,7 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     }
     let begin = Instant::now();
     while warm.load(Ordering::Relaxed) < BEFORE * watchers {
-        anyhow::ensure!(begin.elapsed() < DEADLINE, "events do not reach the watchers");
+        anyhow::ensure!(begin.elapsed() < DEADLINE, "timed out waiting for watch events");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let begin = Instant::now();
@@ -179,7 +183,7 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     }
     let mut seen = Vec::new();
     for stream in following {
-        seen.extend(tokio::time::timeout(DEADLINE, stream).await.context("events do not reach the watchers")???);
+        seen.extend(tokio::time::timeout(DEADLINE, stream).await.context("timed out waiting for watch events")???);
     }
     Report::of(seen, begin.elapsed()).print("events");
     Ok(())

@@ -1,4 +1,4 @@
-//! Calls of gRPC, one at a time on a connection.
+//! gRPC calls, one at a time per connection.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ impl Wire {
     pub async fn call<A: Message + Default>(&mut self, path: &str, request: impl Message) -> Result<A, Status> {
         within(async {
             self.begin(path, &[request], false).await?;
-            let answer = self.message().await?.ok_or_else(|| gone("the server refused"))?;
+            let answer = self.message().await?.ok_or_else(|| gone("the server rejected the call"))?;
             // The end of the call comes with the message, or right behind it.
             while self.message().await?.is_some() {}
             A::decode(answer).map_err(|error| Status::data_loss(error.to_string()))
@@ -92,5 +92,5 @@ impl Wire {
 }
 
 async fn within<A>(calling: impl Future<Output = Result<A, Status>>) -> Result<A, Status> {
-    tokio::time::timeout(TIMEOUT, calling).await.map_err(|_| Status::deadline_exceeded("no answer in time"))?
+    tokio::time::timeout(TIMEOUT, calling).await.map_err(|_| Status::deadline_exceeded("the call timed out"))?
 }

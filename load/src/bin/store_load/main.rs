@@ -1,28 +1,29 @@
-//! Load on any etcd v3 cluster: `store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]]`.
+//! A load generator for any etcd v3 cluster: `store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]]`.
 //!
-//! Every client has a connection of its own, asks one thing after the other, and moves to the next endpoint when one fails.
-//! One line says how many a second were answered, and how long they took. Without TLS. Works:
+//! Each client has its own connection, sends one request at a time, and moves to the next endpoint on failure. The output is one
+//! line with throughput and latency. TLS is not supported. Workloads:
 //!
-//! - `put` numbered keys. At the end each answered key must be there with the answered revision. Without a WORK the same
-//!   without a warm-up: for whoever breaks the cluster meanwhile.
-//! - `slow`: `put` with a pause after each, to see gaps rather than rates.
-//! - `watched`: `put` beside 1000 watches on 100 connections, each of a prefix of its own that nobody writes, as API servers keep them.
-//! - `read` one of KEYS keys; `range` over all KEYS keys; `txn`: compare the own key's revision, put, else get.
-//! - `fanout`: CLIENTS watchers on few connections, and 200 puts past them, one after the other. SECONDS says nothing here.
-//! - `burst`: the same with 1000 puts of 64 writers.
-//! - `fill`: KEYS keys, the same in every run, as fast as possible. SECONDS is how long that may take.
-//! - `page`: lists those keys in pages of 500, each of which has to say how many are left.
-//! - `wait`: until each client has read from its own endpoint, for at most SECONDS.
-//! - `echo`: puts to `store_load serve-echo ADDRESS`, which does nothing: the ceiling of what a client can measure.
+//! - `put`: writes numbered keys, then checks that each acknowledged key exists with its acknowledged revision. Without WORK it
+//!   runs the same with no warm-up, for use during fault injection.
+//! - `slow`: `put` with a pause after each request, to measure gaps rather than throughput.
+//! - `watched`: `put` with 1000 watches on 100 connections, each on its own idle prefix, like those of API servers.
+//! - `read`: reads one of KEYS keys. `range`: reads all KEYS keys. `txn`: compares the revision of the client's key, then puts,
+//!   else gets.
+//! - `fanout`: CLIENTS watchers on a few connections, and 200 sequential puts. SECONDS is ignored.
+//! - `burst`: the same with 1000 puts from 64 writers.
+//! - `fill`: writes KEYS keys, the same in every run, as fast as possible. SECONDS is the time limit.
+//! - `page`: lists those keys in pages of 500, each of which must report the remaining count.
+//! - `wait`: waits at most SECONDS until each client has read from its own endpoint.
+//! - `echo`: puts to `store_load serve-echo ADDRESS`, a no-op server: the upper bound of what a client can measure.
 
 mod echo;
 mod fanout;
 mod grpc;
+mod key_counter;
 mod measure;
-mod passing;
 mod puts;
 mod target;
-mod works;
+mod workloads;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,15 +62,15 @@ async fn main() -> anyhow::Result<()> {
             let _open = fanout::quiet(&target).await?;
             puts::run(&target, clients, plan).await
         }
-        Some("read") => works::read(&target, clients, plan, keys).await,
-        Some("range") => works::range(&target, clients, plan, keys).await,
-        Some("txn") => works::transactions(&target, clients, plan).await,
+        Some("read") => workloads::read(&target, clients, plan, keys).await,
+        Some("range") => workloads::range(&target, clients, plan, keys).await,
+        Some("txn") => workloads::transactions(&target, clients, plan).await,
         Some("fanout") => fanout::run(&target, clients, 1).await,
         Some("burst") => fanout::run(&target, clients, fanout::WRITERS).await,
-        Some("fill") => works::fill(&target, clients, cold, keys).await,
-        Some("page") => works::pages(&target, clients, plan).await,
-        Some("wait") => works::wait(&target, clients, cold).await,
+        Some("fill") => workloads::fill(&target, clients, cold, keys).await,
+        Some("page") => workloads::pages(&target, clients, plan).await,
+        Some("wait") => workloads::wait(&target, clients, cold).await,
         Some("echo") => echo::run(&target, clients, plan).await,
-        Some(other) => anyhow::bail!("no work {other}; {USAGE}"),
+        Some(other) => anyhow::bail!("unknown workload {other}; {USAGE}"),
     }
 }

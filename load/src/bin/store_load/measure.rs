@@ -1,4 +1,4 @@
-//! Clients that do the same thing again and again, and how fast that was.
+//! Runs clients that repeat one operation, and reports throughput and latency.
 
 use std::time::{Duration, Instant};
 

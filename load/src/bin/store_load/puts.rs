@@ -1,4 +1,4 @@
-//! Puts of numbered keys, and a check that nothing acknowledged is lost.
+//! Puts of numbered keys, and a check that no acknowledged write is lost.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ async fn check(mut writer: Writer) -> anyhow::Result<usize> {
         tokio::time::sleep(Duration::from_millis(200)).await;
         writer.link.next();
     }
-    let kvs = found.context("no endpoint answers a read")?;
+    let kvs = found.context("no endpoint responded to a read")?;
     let by_key: HashMap<_, _> = kvs.iter().map(|kv| (kv.key.clone(), kv)).collect();
     let kept = |(number, revision): &(u64, i64)| {
         by_key.get(&key(&writer.prefix, *number)).is_some_and(|kv| kv.mod_revision == *revision && kv.version == 1)

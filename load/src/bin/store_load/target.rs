@@ -1,4 +1,4 @@
-//! Where a run goes: endpoints, connections, and keys that no other run has.
+//! The target of a run: endpoints, connections, and keys unique to the run.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Answers as records, with a resolver of elsewhere that is a socket of this test.
+//! Tests of query resolution, with a local socket as the upstream resolver.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Aim: the program says what the profile says. Method: a machine that runs it, for many numbers and arguments, beside a
-//! judge that reads the rules.
+//! Checks that the compiled program matches the profile: a BPF interpreter runs it for many system call numbers and arguments,
+//! and the results are compared with a direct evaluation of the rules.
 #![allow(clippy::unwrap_used)]
 
 use super::*;

@@ -1,4 +1,4 @@
-//! What flags become, and what is refused.
+//! Tests of the conversion from flags to options, and of the flags that are rejected.
 
 #![allow(clippy::unwrap_used)]
 use kontiki_apiserver::admission::Tolerated;
@@ -105,7 +105,7 @@ fn what_changes_nothing_is_taken() {
 #[test]
 fn what_cannot_be_honoured_is_refused_with_a_sentence() {
     for (argument, part) in [
-        ("--etcd-servers-overrides=/events#https://a", "all objects lie in one store"),
+        ("--etcd-servers-overrides=/events#https://a", "all objects are kept in one store"),
         ("--cors-allowed-origins=example.com", "does not pin to start/end of host"),
         ("--cors-allowed-origins=^($", "unclosed group"),
         ("--authorization-mode=AlwaysAllow", "rules of nodes, roles and webhooks decide"),
@@ -119,13 +119,13 @@ fn what_cannot_be_honoured_is_refused_with_a_sentence() {
         ("--service-cluster-ip-range=10.0.0.0/24,10.1.0.0/24", "must be of different IP family"),
         ("--service-node-port-range=none", "is not a valid port range"),
         ("--goaway-chance=1", "can not be less than 0 or greater than 0.02"),
-        ("--watch-cache=false", "answered from the watch cache"),
-        ("--feature-gates=AllAlpha=true", "as Kubernetes 1.36 has them"),
+        ("--watch-cache=false", "always served from the watch cache"),
+        ("--feature-gates=AllAlpha=true", "fixed at the Kubernetes 1.36 defaults"),
         ("--tls-private-key-file=", "must be specified together"),
         ("--tls-sni-cert-key=/a.crt", "expected comma separated certificate and key file paths"),
         ("--tls-sni-cert-key=/a.crt,/a.key:", "empty names list is not allowed"),
-        ("--runtime-config=api/all=true", "the versions are served that"),
-        ("--runtime-config=apps/v1=false", "the versions are served that"),
+        ("--runtime-config=api/all=true", "only the default API versions"),
+        ("--runtime-config=apps/v1=false", "only the default API versions"),
         ("--service-account-jwks-uri=http://a/keys", "requires https scheme"),
         ("--service-account-signing-endpoint=/run/signer", "They are mutually exclusive"),
         ("--service-account-signing-endpoint=@a..b", "must be a valid abstract socket name"),

@@ -1,4 +1,4 @@
-//! etcd's feature gates, and the flags that say the same.
+//! etcd's feature gates and their equivalent flags.
 
 use std::net::IpAddr;
 

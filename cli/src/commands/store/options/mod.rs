@@ -1,19 +1,19 @@
-//! From flags to what the store is started with.
+//! Validates the flags and converts them to the store's options.
 
 mod features;
-mod numbers;
-mod places;
 mod tls;
+mod tuning;
+mod urls;
 
 use std::path::PathBuf;
 
 use kontiki_store::{Address, ClusterState, Options, Place};
 
 use self::features::features;
-use self::numbers::{auto_compaction, elections, numbers};
-use self::places::{initial_cluster, no_file_twice, place, told, urls};
 use self::tls::identities;
 pub(super) use self::tls::versions;
+use self::tuning::{auto_compaction, elections, numbers};
+use self::urls::{advertised, initial_cluster, no_file_twice, place, urls};
 use crate::flags::Settings;
 
 /// Options, or every mistake.
@@ -41,15 +41,15 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
     options.listen_peer = listen("listen-peer-urls", mistakes);
     no_file_twice(settings, mistakes);
     options.log_dir = Some(settings.text("wal-dir")).filter(|path| !path.is_empty()).map(PathBuf::from);
-    options.advertise_client_urls = told(settings, "advertise-client-urls", mistakes);
-    options.advertise_peer_urls = told(settings, "initial-advertise-peer-urls", mistakes);
+    options.advertise_client_urls = advertised(settings, "advertise-client-urls", mistakes);
+    options.advertise_peer_urls = advertised(settings, "initial-advertise-peer-urls", mistakes);
     options.initial_cluster = initial_cluster(settings, &name, mistakes);
     options.initial_cluster_token = settings.text("initial-cluster-token").to_owned();
     options.initial_cluster_state = match settings.text("initial-cluster-state") {
         "new" => ClusterState::New,
         "existing" => ClusterState::Existing,
         other => {
-            mistakes.push(format!("invalid value {other:?} for --initial-cluster-state: new or existing"));
+            mistakes.push(format!("invalid value {other:?} for --initial-cluster-state: expected new or existing"));
             ClusterState::New
         }
     };

@@ -1,11 +1,11 @@
-//! What flags come to.
+//! Tests of the conversion from flags to options.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
 use kontiki_store::AutoCompaction;
 
-use super::numbers::QUOTA_BYTES;
+use super::tuning::QUOTA_BYTES;
 use super::*;
 
 fn given(arguments: &[&str]) -> Result<Options, Vec<String>> {
@@ -120,7 +120,7 @@ fn mistakes_are_told_in_etcds_words() {
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url unix://a:1",
     );
     check(&["--listen-peer-urls=http://localhost"], "does not have the form");
-    check(&["--initial-cluster=a"], "a member is NAME=URL");
+    check(&["--initial-cluster=a"], "expected NAME=URL");
     check(&["--auto-compaction-mode=x"], "unknown auto-compaction-mode");
     check(&["--feature-gates=Nothing=true"], "unrecognized feature gate: Nothing");
     check(&["--auto-compaction-mode=revision", "--auto-compaction-retention=-1"], "error parsing auto-compaction-retention");

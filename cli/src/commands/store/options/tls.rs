@@ -1,4 +1,4 @@
-//! Who a member is to clients and to peers, and whom it trusts.
+//! TLS options for client and peer connections: certificates, trusted CAs and protocol versions.
 
 use std::path::{Path, PathBuf};
 
@@ -53,14 +53,12 @@ fn identity(settings: &Settings, prefix: &str, folder: &Path, hosts: &[String], 
     files.ca = path("trusted-ca-file");
     let demands = settings.is_on(&format!("{prefix}client-cert-auth"));
     if demands && files.ca.is_none() {
-        return Err(format!(
-            "--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: the authorities that are trusted must be named"
-        ));
+        return Err(format!("--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: the trusted CAs must be specified"));
     }
     if prefix == PEER {
         if files.ca.is_none() && !files.trusts_anyone {
             // As with etcd; somebody may have made the network such that only peers reach the port.
-            tracing::warn!("without --peer-trusted-ca-file whoever reaches the port for peers is taken for one");
+            tracing::warn!("without --peer-trusted-ca-file any client that reaches the peer port is accepted as a peer");
         }
         if path("client-cert-file").is_some() != path("client-key-file").is_some() {
             return Err("--peer-client-cert-file and --peer-client-key-file must both be present or both absent".to_owned());
@@ -85,7 +83,7 @@ pub fn versions(settings: &Settings, cipher_suites: &[String], files: &mut TlsFi
     files.only_tls12 = settings.text("tls-max-version") == "TLS1.2";
     for (flag, value) in ["tls-min-version", "tls-max-version"].map(|flag| (flag, settings.text(flag))) {
         if !matches!(value, "" | "TLS1.2" | "TLS1.3") {
-            return Err(format!("--{flag} {value:?}: TLS1.2 or TLS1.3"));
+            return Err(format!("--{flag} {value:?}: expected TLS1.2 or TLS1.3"));
         }
     }
     if files.only_tls12 && files.only_tls13 {

@@ -1,5 +1,5 @@
-//! What one watcher sees: how old each event was when it came. Only that is read of it, for clients share the processors with
-//! the server, and a client that decodes events does more than the server that sends them.
+//! Measures the age of each event when a watcher receives it. Only the timestamp is read: clients share the CPUs with the server,
+//! and decoding an event costs more than sending it.
 
 use std::{
     sync::LazyLock,
@@ -17,14 +17,14 @@ static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(SENT));
 
 /// Times from the sending of objects to their events.
 #[derive(Default)]
-pub struct Seen {
+pub struct EventAges {
     /// The end of what has come, where a time may begin that the next piece ends.
     rest: Vec<u8>,
     times: Vec<Duration>,
     wanted: usize,
 }
 
-impl Seen {
+impl EventAges {
     /// Until so many events were seen.
     pub fn of(wanted: usize) -> Self {
         Self { wanted, times: Vec::with_capacity(wanted), ..Self::default() }
@@ -70,7 +70,7 @@ mod tests {
     fn each_event_counts_once_however_they_are_cut() {
         let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
         for length in 1..=events.len() {
-            let mut seen = Seen::of(5);
+            let mut seen = EventAges::of(5);
             let wants_more = events.as_bytes().chunks(length).fold(true, |_, piece| seen.look(piece));
             assert_eq!((wants_more, seen.times().len()), (false, 5), "pieces of {length}");
         }

@@ -1,4 +1,4 @@
-//! What a member says of itself when it starts: its settings, and which flags will not be there for ever.
+//! The log lines that a member writes at startup: its settings, and warnings about deprecated flags.
 
 use kontiki_store::Options;
 
@@ -14,7 +14,7 @@ const LEAVING: [(&str, &str); 2] = [
 ];
 
 /// Tells the log.
-pub fn tell(settings: &Settings, options: &Options) {
+pub fn log(settings: &Settings, options: &Options) {
     for leaving in leaving(settings) {
         tracing::warn!("{leaving}");
     }

@@ -1,7 +1,7 @@
-//! Clients that stay with their endpoints: what the kernel remembers of them outlives a table that is made anew.
+//! Preserves session affinity entries when a table is rebuilt.
 //!
-//! In: the kernel's sets, as `nft` lists them in JSON. Out: the commands that put the clients back for as long as each had
-//! left. Pure.
+//! Converts the kernel's affinity sets, as `nft` lists them in JSON, to commands that restore each client with its remaining
+//! timeout. Pure.
 
 use std::fmt::Write;
 
@@ -48,7 +48,7 @@ struct Client {
 
 /// The commands for a table, such as `ip kontiki`, that has these sets now; empty where nobody is remembered.
 #[must_use]
-pub fn put_back(table: &str, listing: &str, is_there: impl Fn(&str) -> bool) -> String {
+pub fn restore(table: &str, listing: &str, is_there: impl Fn(&str) -> bool) -> String {
     let sets = serde_json::from_str(listing).map(|Listing { nftables }| nftables).unwrap_or_default();
     let mut script = String::new();
     for set in sets.into_iter().filter_map(|object| object.set) {
@@ -77,8 +77,8 @@ mod tests {
             {"set": {"family": "ip", "name": "clients-gone", "table": "kontiki", "elem": [{"elem": {"val": "10.0.0.8", "expires": 42}}]}},
             {"set": {"family": "ip6", "name": "clients-a", "table": "kontiki", "elem": [{"elem": {"val": "fd00::8", "expires": 42}}]}},
             {"set": {"family": "ip", "name": "hairpins", "table": "kontiki", "elem": [{"concat": ["10.0.0.1", "10.0.0.1"]}, "x"]}}]}"#;
-        let script = put_back("ip kontiki", listing, |set| set == "clients-a");
+        let script = restore("ip kontiki", listing, |set| set == "clients-a");
         assert_eq!(script, "add element ip kontiki clients-a { 10.0.0.8 timeout 42s }\n");
-        assert_eq!(put_back("ip kontiki", "no JSON", |_| true), "");
+        assert_eq!(restore("ip kontiki", "no JSON", |_| true), "");
     }
 }

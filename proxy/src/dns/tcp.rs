@@ -1,4 +1,4 @@
-//! Questions that come by connections: a length before each, one after the other.
+//! DNS over TCP: length-prefixed queries, handled one at a time on each connection.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, can
         let handler = Arc::clone(&handler);
         async move {
             let ended = converse(stream, from, &*handler).await;
-            tracing::debug!(%from, ?ended, "a client has asked by a connection");
+            tracing::debug!(%from, ?ended, "DNS connection over TCP ended");
         }
     };
     connections::serve(listener, CONNECTIONS_MAX, converse, cancel).await;
@@ -61,19 +61,19 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::connections::{Guests, Seat};
+    use crate::connections::{ConnectionLimiter, Permit};
 
     #[test]
     fn a_client_leaves_room_for_others() {
-        let guests = Guests::new(CONNECTIONS_MAX);
+        let guests = ConnectionLimiter::new(CONNECTIONS_MAX);
         let client = |number: u8| IpAddr::from([10, 244, 0, number]);
-        let own: Vec<Seat> = std::iter::from_fn(|| guests.seat(client(0))).collect();
+        let own: Vec<Permit> = std::iter::from_fn(|| guests.acquire(client(0))).collect();
         assert_eq!(own.len(), CONNECTIONS_MAX.each);
-        let all: Vec<Seat> =
-            (1..=u8::MAX).flat_map(|number| [client(number); 32]).filter_map(|client| guests.seat(client)).collect();
+        let all: Vec<Permit> =
+            (1..=u8::MAX).flat_map(|number| [client(number); 32]).filter_map(|client| guests.acquire(client)).collect();
         assert_eq!(own.len() + all.len(), CONNECTIONS_MAX.all);
         drop(own);
-        assert!(guests.seat(client(0)).is_some());
+        assert!(guests.acquire(client(0)).is_some());
         drop(all);
         assert!(guests.is_empty());
     }

@@ -1,4 +1,4 @@
-//! Questions that come as datagrams, each answered by one.
+//! DNS over UDP: one response datagram per query.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -38,7 +38,7 @@ pub fn answer_bytes_max(request: &Request) -> u16 {
 /// Answers until `cancel`. Who asks when there are too many questions hears nothing, and asks again.
 pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
     if let Err(error) = setsockopt(&socket, RcvBufForce, &WAITING_BYTES_MAX) {
-        tracing::debug!(%error, "many questions at once may be lost");
+        tracing::debug!(%error, "cannot enlarge the receive buffer; bursts of queries may be dropped");
     }
     let (socket, room) = (Arc::new(socket), Arc::new(Semaphore::new(QUESTIONS_MAX)));
     let mut bytes = vec![0; QUESTION_BYTES_MAX];
@@ -51,7 +51,7 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
         let (question, socket, handler) = (bytes[..length].to_vec(), Arc::clone(&socket), Arc::clone(&handler));
         let answered = async move {
             if let Err(error) = answer(question, from, &socket, &*handler).await {
-                tracing::debug!(%from, %error, "cannot answer a question");
+                tracing::debug!(%from, %error, "cannot answer a query");
             }
             drop(place);
         };

@@ -1,4 +1,4 @@
-//! Reads, ranges, transactions, the filling of a store, and the wait for its first answer.
+//! Workloads: reads, ranges, transactions, filling a store, and waiting for its first response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,8 +11,8 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::Status;
 
+use crate::key_counter::KeyCounter;
 use crate::measure::{self, Act, Plan, Report};
-use crate::passing::Passing;
 use crate::target::{Link, Target};
 
 /// Puts in one transaction while keys are made; etcd takes up to 128.
@@ -38,7 +38,7 @@ async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
     for begin in (0..keys).step_by(BATCH) {
         let numbers = begin..keys.min(begin + BATCH);
         let success = numbers.map(|number| put(key(target, number), target.value(number))).collect();
-        link.txn(pb::TxnRequest { success, ..Default::default() }).await.context("make the keys")?;
+        link.txn(pb::TxnRequest { success, ..Default::default() }).await.context("create the keys")?;
     }
     Ok(())
 }
@@ -58,7 +58,7 @@ impl Act for Reader {
             _ => (key(target, 0), key(target, self.keys)),
         };
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
-        let mut passing = Passing::new();
+        let mut passing = KeyCounter::new();
         self.link.pass("/etcdserverpb.KV/Range", request, |piece| passing.look(piece)).await?;
         let found = passing.keys;
         if found == self.expected { Ok(()) } else { Err(Status::data_loss(format!("{found} keys of {}", self.expected))) }
@@ -108,7 +108,7 @@ impl Act for Changer {
         let request = pb::TxnRequest { compare: vec![unchanged], success: vec![put(key, value)], failure: vec![get] };
         let answer = self.link.txn(request).await?;
         if !answer.succeeded {
-            return Err(Status::aborted("somebody else changed this client's key"));
+            return Err(Status::aborted("another writer changed this client's key"));
         }
         self.revision = answer.header.map_or(0, |header| header.revision);
         self.changes += 1;
@@ -159,7 +159,7 @@ pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize)
     let filler = |number| Filler { link: Link::new(target, number), next: next.clone(), keys, own: None };
     let (report, clients) = measure::run(plan, (0..clients).map(filler).collect()).await?;
     report.print("fills");
-    anyhow::ensure!(!clients.iter().any(Act::more), "there was no time for all {keys} keys");
+    anyhow::ensure!(!clients.iter().any(Act::more), "timed out before all {keys} keys were written");
     Ok(())
 }
 
@@ -211,7 +211,7 @@ pub async fn wait(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::R
     let mut answers = Vec::new();
     for number in 0..clients {
         while let Err(refusal) = Link::new(target, number).range(first_read()).await {
-            anyhow::ensure!(begin.elapsed() < plan.counted, "no answer: {refusal}");
+            anyhow::ensure!(begin.elapsed() < plan.counted, "no response: {refusal}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         answers.push((Instant::now(), begin.elapsed()));

@@ -1,4 +1,4 @@
-//! What policies are about and what they select from, by namespace: who looks for something looks at little else. Pure.
+//! A cache of the pods that policies apply to and select from, indexed by namespace so that a lookup scans little else. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -12,9 +12,9 @@ use crate::index::Key;
 /// Pods with their addresses.
 pub type Covered = BTreeSet<(Key, IpAddr)>;
 
-/// What a namespace has.
+/// The cached state of one namespace.
 #[derive(Debug, Default)]
-pub struct Place {
+pub struct NamespaceState {
     /// Its name.
     pub name: String,
     /// Itself, where it is known.
@@ -25,16 +25,16 @@ pub struct Place {
     pub pods: BTreeMap<String, Vec<Arc<Pod>>>,
 }
 
-/// What there is.
+/// The cached state of all namespaces.
 #[derive(Debug)]
-pub struct Picture {
+pub struct Cache {
     node: String,
-    places: HashMap<String, Place>,
+    places: HashMap<String, NamespaceState>,
     /// Pods of this node.
     own: BTreeSet<Key>,
 }
 
-impl Picture {
+impl Cache {
     /// No pods yet.
     #[must_use]
     pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
@@ -48,8 +48,10 @@ impl Picture {
         picture
     }
 
-    fn place(&mut self, name: &str) -> &mut Place {
-        self.places.entry(name.to_owned()).or_insert_with(|| Place { name: name.to_owned(), ..Place::default() })
+    fn place(&mut self, name: &str) -> &mut NamespaceState {
+        self.places
+            .entry(name.to_owned())
+            .or_insert_with(|| NamespaceState { name: name.to_owned(), ..NamespaceState::default() })
     }
 
     /// Takes in what is known of a pod; nothing if it is gone.
@@ -68,13 +70,13 @@ impl Picture {
     }
 
     /// All namespaces of which anything is known.
-    pub fn places(&self) -> impl Iterator<Item = &Place> {
+    pub fn places(&self) -> impl Iterator<Item = &NamespaceState> {
         self.places.values()
     }
 
     /// What is known of a namespace.
     #[must_use]
-    pub fn of(&self, namespace: &str) -> Option<&Place> {
+    pub fn of(&self, namespace: &str) -> Option<&NamespaceState> {
         self.places.get(namespace)
     }
 

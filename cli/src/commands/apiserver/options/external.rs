@@ -1,4 +1,4 @@
-//! How the server is called from outside, and what it tells browsers.
+//! Options for external access: the external address, the JWKS URI, CORS and HSTS.
 
 use std::net::Ipv6Addr;
 

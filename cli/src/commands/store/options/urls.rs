@@ -1,4 +1,4 @@
-//! Where a member listens, and where others find it.
+//! The URLs that a member listens on and advertises.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,8 @@ pub(super) fn place(flag: &str, url: &str) -> Result<Place, String> {
     url.parse().map_err(|mistake| format!("--{flag} {url:?}: {mistake}"))
 }
 
-/// What others are told, as it was written.
-pub(super) fn told(settings: &Settings, flag: &str, mistakes: &mut Vec<String>) -> Vec<String> {
+/// Validates the advertised URLs of `flag` and returns them unchanged.
+pub(super) fn advertised(settings: &Settings, flag: &str, mistakes: &mut Vec<String>) -> Vec<String> {
     let urls = settings.list(flag);
     mistakes.extend(urls.iter().filter_map(|url| place(flag, url).err()));
     urls
@@ -50,7 +50,7 @@ pub(super) fn initial_cluster(settings: &Settings, name: &str, mistakes: &mut Ve
     }
     let member = |member: &String| {
         let Some((name, url)) = member.split_once('=') else {
-            return Err(format!("--initial-cluster {member:?}: a member is NAME=URL"));
+            return Err(format!("--initial-cluster {member:?}: expected NAME=URL"));
         };
         place("initial-cluster", url).map(|_| (name.to_owned(), url.to_owned()))
     };

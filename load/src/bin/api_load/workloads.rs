@@ -1,4 +1,4 @@
-//! Pieces of work on one kind of objects, each measured by itself.
+//! The workloads on one kind of object, each measured separately.
 
 use std::{
     sync::Arc,
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use crate::{
     connection::{Connection, Request},
-    seen::Seen,
+    event_ages::EventAges,
     subject::{self, JSON, Subject, Template},
 };
 
@@ -28,7 +28,7 @@ const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
 /// What can be done to objects, in the order in which it is done.
-pub const WORKS: [&str; 9] = ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
+pub const WORKLOADS: [&str; 9] = ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
 
 /// One of the objects that reads and patches meet; clients seldom meet at the same one.
 fn name_of_some(worker: usize, number: usize) -> String {
@@ -50,7 +50,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Does some of [`WORKS`], and prints a line about each.
+    /// Does some of [`WORKLOADS`], and prints a line about each.
     pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
         let mut has_objects = false;
         for work in works {
@@ -168,7 +168,7 @@ impl Run {
             let request = self.read(format!("{}?watch=true&labelSelector=load%3Dwatched", self.path("")));
             let begun = Arc::clone(&begun);
             watchers.push(tokio::spawn(async move {
-                let mut seen = Seen::of(OBJECTS);
+                let mut seen = EventAges::of(OBJECTS);
                 let look = |part: &[u8]| {
                     begun.add_permits(usize::from(part.is_empty()));
                     seen.look(part)
@@ -177,14 +177,14 @@ impl Run {
             }));
         }
         let all_begun = begun.acquire_many(WATCHERS as u32);
-        drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("watches do not begin")??);
+        drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("timed out starting the watches")??);
         let epoch = Instant::now();
         self.create_in_sequence("watched").await?;
         let mut times = Vec::new();
         for watcher in watchers {
             times.extend(tokio::time::timeout(WATCH_DEADLINE, watcher).await.context("a watcher missed events")???);
         }
-        ensure!(times.len() == WATCHERS * OBJECTS, "each watcher sees each object");
+        ensure!(times.len() == WATCHERS * OBJECTS, "not every watcher received every object");
         print(&format!("{}watch", self.subject.prefix()), &mut times, epoch.elapsed());
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Counts the keys of an answer to a range while it passes by: whoever decodes it does more than the server that sends it.
+//! Counts the keys of a range response as it streams in, because decoding it would cost more than the server spends sending it.
 
 use crate::grpc::HEAD_BYTES;
 
@@ -8,7 +8,7 @@ const KVS: u8 = 2 << 3 | BYTES;
 const BYTES: u8 = 2;
 
 /// What has passed so far.
-pub struct Passing {
+pub struct KeyCounter {
     /// Bytes that say nothing here.
     skipped: usize,
     /// The field whose number is being read: its tag, the number so far, and how many bits that has.
@@ -17,7 +17,7 @@ pub struct Passing {
     pub keys: usize,
 }
 
-impl Passing {
+impl KeyCounter {
     /// An answer that has not begun.
     pub fn new() -> Self {
         Self { skipped: HEAD_BYTES, field: None, keys: 0 }
@@ -62,7 +62,7 @@ mod tests {
         let answer = RangeResponse { header: Some(Default::default()), kvs: vec![kv; 7], more: true, count: 1000 };
         let message = [vec![0; HEAD_BYTES], answer.encode_to_vec()].concat();
         for size in [1, 5, 64, 4096] {
-            let mut passing = Passing::new();
+            let mut passing = KeyCounter::new();
             message.chunks(size).for_each(|piece| passing.look(piece));
             assert_eq!(passing.keys, 7, "in pieces of {size} bytes");
         }

@@ -1,4 +1,4 @@
-//! How much and how often: bounds, compaction, the times of elections.
+//! Numeric options: limits, compaction and election timing.
 
 use std::time::Duration;
 

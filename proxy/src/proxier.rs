@@ -1,5 +1,5 @@
-//! Keeps the kernel's rules as the API has the Services: reflectors say whose Services have changed, and only those
-//! are computed again.
+//! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which Services changed, and only those
+//! are recomputed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,14 +19,14 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Options, base, clients, conntrack,
+    Options, affinity, base, conntrack,
     endpoints::{self, Family},
     health::{Checks, Ports},
     http,
     index::{Index, Key},
     model::{Node, Service, ServicePort, Slice},
     nft,
-    rules::{self, Surroundings},
+    rules::{self, NodeContext},
     ruleset::{Fragment, State},
     status::Status,
 };
@@ -36,16 +36,16 @@ const GATHER: Duration = Duration::from_millis(5);
 /// Pause before rules that were refused are tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What the reflectors' callbacks leave for the loop.
+/// Changes that the reflector callbacks have queued for the sync loop.
 #[derive(Default)]
-struct News {
+struct PendingChanges {
     /// Services that have changed; bounded by how many there are.
     dirty: Mutex<BTreeSet<Key>>,
     notify: Notify,
     status: Arc<Status>,
 }
 
-impl News {
+impl PendingChanges {
     fn of(&self, keys: impl IntoIterator<Item = Key>) {
         self.status.queued(Timestamp::now());
         self.dirty.lock().extend(keys);
@@ -53,10 +53,10 @@ impl News {
     }
 }
 
-/// Follows Services, slices and the node, and keeps the rules.
-pub struct Keeper {
+/// Watches Services, EndpointSlices and the Node, and syncs the rules.
+pub struct Proxier {
     index: Arc<RwLock<Index>>,
-    news: Arc<News>,
+    news: Arc<PendingChanges>,
     services: Reflector<Service>,
     slices: Reflector<Slice>,
     node: Reflector<Node>,
@@ -67,10 +67,10 @@ pub struct Keeper {
     loopback_load_balancers: Option<Cidr>,
 }
 
-impl Keeper {
+impl Proxier {
     /// Begins to follow; fills the index.
     pub fn follow(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
-        let news = Arc::new(News { status, ..News::default() });
+        let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
         let all = ReflectorOptions::default();
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
         let on_service = move |change: &Change<Service>| {
@@ -111,11 +111,11 @@ impl Keeper {
         }
     }
 
-    fn surroundings(&self) -> Surroundings {
+    fn node_context(&self) -> NodeContext {
         let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
         let (node_addresses, pod_cidr) = (self.node_addresses.clone(), self.pod_cidr.clone());
-        Surroundings {
+        NodeContext {
             node: Arc::new(node),
             node_addresses,
             pod_cidr,
@@ -143,7 +143,7 @@ impl Keeper {
         let mut looks = nft::looks(period);
         loop {
             let keys = std::mem::take(&mut *self.news.dirty.lock());
-            let around = self.surroundings();
+            let around = self.node_context();
             let (mut failed, begun) = (false, Instant::now());
             for table in &mut tables {
                 failed |= !self.update(table, &keys, &around).await;
@@ -182,7 +182,7 @@ impl Keeper {
     }
 
     /// What a Service needs now; nothing if there is none.
-    fn fragment(&self, key: &Key, around: &Surroundings, family: Family) -> Fragment {
+    fn fragment(&self, key: &Key, around: &NodeContext, family: Family) -> Fragment {
         let index = self.index.read();
         let service = index.service(key);
         service.map(|service| rules::fragment(service, index.slices_of(key), around, family)).unwrap_or_default()
@@ -195,7 +195,7 @@ impl Keeper {
     }
 
     /// Brings one family's table up to date; says whether the kernel took it.
-    async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &Surroundings) -> bool {
+    async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &NodeContext) -> bool {
         let family = table.family;
         let script = table.change(keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect());
         let pod_cidr = table.family.network_in(&self.pod_cidr);
@@ -206,7 +206,7 @@ impl Keeper {
         let clients = if anew { table.clients().await } else { String::new() };
         if needed && !script.is_empty() {
             if let Err(error) = nft::apply(&script).await {
-                tracing::warn!(%error, "the kernel refuses rules; all are set anew");
+                tracing::warn!(%error, "the kernel rejected the Service rules; rebuilding all of them");
                 table.applied = false;
                 return false;
             }
@@ -218,7 +218,7 @@ impl Keeper {
             if !clients.is_empty()
                 && let Err(error) = nft::apply(&clients).await
             {
-                tracing::warn!(%error, "clients with session affinity may come to other endpoints");
+                tracing::warn!(%error, "cannot preserve session affinity; clients may reach different endpoints");
             }
         }
         if !table.stale.is_empty() {
@@ -228,7 +228,7 @@ impl Keeper {
     }
 
     /// The port and count of a Service whose load balancer asks after endpoints.
-    fn check(&self, key: &Key, around: &Surroundings) -> Option<(u16, usize)> {
+    fn check(&self, key: &Key, around: &NodeContext) -> Option<(u16, usize)> {
         let index = self.index.read();
         let service = index.service(key).filter(|service| service.is_ours())?;
         let port = service.spec.health_check_node_port;
@@ -277,17 +277,17 @@ impl Table {
             return String::new();
         }
         let listing = nft::run(&["-j", "list", "sets", base::word(self.family)], "").await.unwrap_or_default();
-        clients::put_back(&base::table(self.family), &listing, |set| self.state.has_set(set))
+        affinity::restore(&base::table(self.family), &listing, |set| self.state.has_set(set))
     }
 }
 
 async fn forget(family: Family, stale: conntrack::Frontends) {
     let done = tokio::task::spawn_blocking(move || conntrack::forget(family, &stale)).await;
     match done {
-        Ok(Ok(count)) if count > 0 => tracing::debug!(count, "flows to endpoints that are gone are forgotten"),
+        Ok(Ok(count)) if count > 0 => tracing::debug!(count, "deleted stale conntrack entries"),
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "flows to endpoints that are gone stay"),
-        Err(error) => tracing::warn!(%error, "flows to endpoints that are gone stay"),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot delete stale conntrack entries"),
+        Err(error) => tracing::warn!(%error, "cannot delete stale conntrack entries"),
     }
 }
 
@@ -302,8 +302,8 @@ mod tests {
         nft::tests::{flush_once, in_a_namespace},
     };
 
-    fn keeper(index: Index) -> Keeper {
-        Keeper {
+    fn proxier(index: Index) -> Proxier {
+        Proxier {
             index: Arc::new(RwLock::new(index)),
             news: Arc::default(),
             services: Reflector::fixed([]),
@@ -321,7 +321,7 @@ mod tests {
     #[ignore = "needs root"]
     fn rules_that_somebody_flushes_come_back() {
         in_a_namespace(|| async {
-            flush_once("ip kontiki", keeper(Index::default()).keep(Duration::from_millis(50))).await;
+            flush_once("ip kontiki", proxier(Index::default()).keep(Duration::from_millis(50))).await;
         });
     }
 
@@ -343,22 +343,22 @@ mod tests {
         other["metadata"]["name"] = json!("a");
         other["spec"]["clusterIP"] = json!("10.96.0.8");
         other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
-        let keeper = keeper(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
-        let (mut table, around) = (Table::new(Family::V4), keeper.surroundings());
-        let mut stale = |keeper: &Keeper, name| {
-            table.change(vec![(key(name), keeper.fragment(&key(name), &around, Family::V4))]);
+        let proxier = proxier(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
+        let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+        let mut stale = |proxier: &Proxier, name| {
+            table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
             let stale = std::mem::take(&mut table.stale);
             stale.into_iter().map(|((_, address, _), to)| (address.unwrap().to_string(), to.len())).collect::<Vec<_>>()
         };
         let at = |address: &str| (address.to_owned(), 1);
-        assert_eq!(stale(&keeper, "web"), [at("10.96.0.7")]);
-        assert_eq!(stale(&keeper, "a"), [at("10.96.0.8")]);
+        assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
+        assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
         let moved = slice("a", web(&[], "10.244.0.10").1);
-        keeper.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
-        assert_eq!(stale(&keeper, "a"), [at("10.96.0.8")]);
+        proxier.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
+        assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
         // What was his is led to whoever else names it from now on.
-        keeper.index.write().set_service(&key("web"), None);
-        assert_eq!(stale(&keeper, "web"), [at("10.96.0.7")]);
+        proxier.index.write().set_service(&key("web"), None);
+        assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
     }
 
     #[test]
@@ -370,12 +370,12 @@ mod tests {
             (service, slice)
         };
         let ((idle, _), (busy, first), (_, second)) = (named("a", ""), named("busy", "10.244.0.2"), named("busy", "10.244.0.3"));
-        let keeper = keeper(index(&[idle, busy], &[("busy", first.clone())]));
-        let (mut table, around) = (Table::new(Family::V4), keeper.surroundings());
-        let mut change = |name| table.change(vec![(key(name), keeper.fragment(&key(name), &around, Family::V4))]);
+        let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
+        let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+        let mut change = |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
         change("a");
         change("busy");
-        keeper.index.write().set_slice("0", Some(&slice("busy", first)), Some(Arc::new(slice("busy", second))));
+        proxier.index.write().set_slice("0", Some(&slice("busy", first)), Some(Arc::new(slice("busy", second))));
         change("busy");
         let external = table.stale.into_iter().filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
         let endpoints: Vec<_> = external.flat_map(|(_, endpoints)| endpoints).map(|(address, _)| address.to_string()).collect();
@@ -388,16 +388,16 @@ mod tests {
         in_a_namespace(|| async {
             let (service, first) = web(&[], "10.244.0.2");
             let (_, second) = web(&[], "10.244.0.3");
-            let keeper = keeper(index(&[service], &[("web", first.clone())]));
+            let proxier = proxier(index(&[service], &[("web", first.clone())]));
             let mut table = Table::new(Family::V4);
-            let around = keeper.surroundings();
-            assert!(keeper.update(&mut table, &[key("web")].into(), &around).await);
-            keeper.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
+            let around = proxier.node_context();
+            assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
+            proxier.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
             // It refuses a change of what it does not have.
             nft::run(&["flush", "ruleset"], "").await.unwrap();
-            assert!(!keeper.update(&mut table, &[key("web")].into(), &around).await);
+            assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
             assert!(!table.stale.is_empty());
-            assert!(keeper.update(&mut table, &BTreeSet::new(), &around).await);
+            assert!(proxier.update(&mut table, &BTreeSet::new(), &around).await);
             assert!(table.stale.is_empty());
         });
     }
@@ -407,10 +407,10 @@ mod tests {
     fn clients_stay_with_their_endpoints_when_a_proxy_begins_anew() {
         in_a_namespace(|| async {
             let (service, slice) = web(&[("sessionAffinity", "ClientIP")], "10.244.0.2");
-            let keeper = keeper(index(&[service], &[("web", slice)]));
+            let proxier = proxier(index(&[service], &[("web", slice)]));
             let start = async || {
                 let mut table = Table::new(Family::V4);
-                assert!(keeper.update(&mut table, &[key("web")].into(), &keeper.surroundings()).await);
+                assert!(proxier.update(&mut table, &[key("web")].into(), &proxier.node_context()).await);
                 table.state.fragment(&key("web")).unwrap().sets.keys().next().unwrap().clone()
             };
             let set = start().await;

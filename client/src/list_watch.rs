@@ -1,8 +1,8 @@
-//! Following a collection: list, then watch, then again. Nothing is kept here.
+//! The list-and-watch loop for a collection. It caches nothing.
 //!
-//! In: a resource and which of its objects. Out: what is heard, in order, for a [`Sink`] that takes from it what it needs; a
-//! [`crate::reflector::Reflector`] is one that keeps a picture. Invariant: whatever a sink has missed while nobody was
-//! connected shows in the next list.
+//! Given a resource and selectors, it delivers objects and changes in order to a [`Sink`], which keeps what it needs; a
+//! [`crate::reflector::Reflector`] is a sink that maintains a cache. Invariant: changes that a sink missed while disconnected
+//! are reflected in the next list.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ pub trait Sink: Send + 'static {
 
 /// Begins to follow; ends with `cancel`.
 pub fn start(client: Client, key: ResourceKey, options: ReflectorOptions, sink: impl Sink, cancel: CancellationToken) {
-    let follower = Follower { client, key, options, sink };
+    let follower = ListWatcher { client, key, options, sink };
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
@@ -82,7 +82,7 @@ pub fn start(client: Client, key: ResourceKey, options: ReflectorOptions, sink: 
     });
 }
 
-struct Follower<S> {
+struct ListWatcher<S> {
     client: Client,
     key: ResourceKey,
     options: ReflectorOptions,
@@ -100,15 +100,17 @@ struct Meta {
     resource_version: String,
 }
 
-impl<S: Sink> Follower<S> {
+impl<S: Sink> ListWatcher<S> {
     async fn run(mut self) {
         let mut delay = RETRY.0;
         loop {
             match self.list_and_watch(&mut delay).await {
                 Ok(()) => {}
-                Err(error) if error.is_gone() => tracing::debug!(resource = self.key.plural, "history is gone, listing again"),
+                Err(error) if error.is_gone() => {
+                    tracing::debug!(resource = self.key.plural, "resource version expired, relisting")
+                }
                 Err(error) => {
-                    tracing::debug!(resource = self.key.plural, %error, "following failed, retrying");
+                    tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
                 }
             }
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -186,7 +188,7 @@ impl<S: Sink> Follower<S> {
         let resource = self.key.plural;
         tell(&mut self.sink, bytes).or_else(|error| match Head::of(bytes) {
             Ok(head) => {
-                tracing::warn!(resource, object = %head.key, %error, "passing over an object that cannot be read; write it anew");
+                tracing::warn!(resource, object = %head.key, %error, "skipping an undecodable object; write it again");
                 Ok(head.resource_version)
             }
             Err(_) => Err(Error::Decode { path: resource.to_owned(), message: error.to_string() }),
