@@ -40,7 +40,7 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
-    let first = arguments.next().context("usage: kontiki-shim SANDBOX_FOLDER")?;
+    let first = arguments.next().context("usage: kontiki-shim SANDBOX_DIRECTORY")?;
     let rest: Vec<String> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     match first.to_str() {
         Some("--bind") => return bind::run(&rest),

@@ -84,7 +84,7 @@ impl Subject {
                 "/status",
                 "application/strategic-merge-patch+json",
                 format!(
-                    r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/EventAges","status":"True","message":"{word}"}}]}}}}"#
+                    r#"{{"status":{{"conditions":[{{"type":"load.kontiki.io/Seen","status":"True","message":"{word}"}}]}}}}"#
                 ),
             ),
             Self::Custom => ("/status", MERGE, format!(r#"{{"status":{{"message":"{word}"}}}}"#)),
