@@ -1,6 +1,6 @@
-//! Counts decisions: so many pods of a few shapes onto so many nodes, with nothing but the decision in the way.
+//! Scheduling benchmark: places a given number of pods of a few shapes on a given number of nodes, timing only the decisions.
 //!
-//! `cargo run --release -p kontiki-scheduler --example throughput -- 1000 10000` prints decisions a second.
+//! `cargo run --release -p kontiki-scheduler --example throughput -- 1000 10000` prints decisions per second.
 
 use std::{sync::Arc, time::Instant};
 

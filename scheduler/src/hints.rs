@@ -1,7 +1,7 @@
-//! Which news may help which pod that fitted nowhere. Pure.
+//! Queueing hints: which cluster events may make which unschedulable pod schedulable. Pure.
 //!
-//! A pod is tried again only when something happens that can lift what a plugin refused it for: a cluster with
-//! thousands of pods that wait for room does not look at them whenever a pod's status changes.
+//! A pod is retried only after an event that can resolve the reason for which a plugin rejected it. A cluster with thousands of
+//! pods waiting for capacity thus does not retry them on every pod status change.
 
 use std::{collections::HashSet, sync::Arc};
 

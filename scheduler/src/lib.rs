@@ -1,9 +1,9 @@
-//! The scheduler: which pod runs on which node.
+//! The scheduler: assigns pods to nodes.
 //!
-//! In: a client with the scheduler's identity; pods without a node, nodes, and what surrounds them. Out: bindings,
-//! conditions and events on pods that fit nowhere, evictions for pods of higher priority. A decision is a pure
-//! function of a pod and the cluster ([`cycle`]); the plugins bear Kubernetes' names ([`plugins`]).
-//! Invariant: only the holder of the `kube-scheduler` Lease binds, and no node gets more than it has.
+//! In: a client with the scheduler's identity; unscheduled pods, nodes and related objects. Out: bindings, conditions and events
+//! on unschedulable pods, and evictions of preemption victims. A decision is a pure function of a pod and the cluster
+//! ([`cycle`]); the plugins have their Kubernetes names ([`plugins`]).
+//! Invariant: only the holder of the `kube-scheduler` Lease binds pods, and no node is assigned more than its capacity.
 
 pub mod cluster;
 pub mod cycle;

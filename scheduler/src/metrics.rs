@@ -1,4 +1,4 @@
-//! Counters under kube-scheduler's names.
+//! Scheduler metrics, under kube-scheduler's names.
 
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
@@ -105,22 +105,22 @@ pub fn register(registry: &mut Registry) {
     registry.register("scheduler_schedule_attempts", "Attempts to schedule pods, by result", ATTEMPTS.clone());
     registry.register(
         "scheduler_scheduling_attempt_duration_seconds",
-        "Time that one decision takes, by result",
+        "Scheduling attempt latency, by result",
         ATTEMPT_SECONDS.clone(),
     );
     registry.register(
         "scheduler_pod_scheduling_sli_duration_seconds",
-        "Time from a pod's coming to its binding",
+        "Time from a pod's arrival in the queue to its binding",
         SLI_SECONDS.clone(),
     );
-    let help = "Time that each step on the way of a pod to its node takes";
+    let help = "Latency of each scheduling extension point";
     registry.register("scheduler_framework_extension_point_duration_seconds", help, STEP_SECONDS.clone());
     registry.register("scheduler_pod_scheduling_attempts", "Attempts until a pod was bound", TRIES.clone());
-    registry.register("scheduler_unschedulable_pods", "Pods that fit nowhere, by who refuses them", REFUSING.clone());
-    registry.register("scheduler_pending_pods", "Pods that wait, by queue", PENDING.clone());
-    registry.register("scheduler_queue_incoming_pods", "Pods put into queues, by queue and event", INCOMING.clone());
-    registry.register("scheduler_preemption_attempts", "Attempts to make room for a pod", PREEMPTIONS.clone());
-    registry.register("scheduler_preemption_victims", "Pods that had to go for one pod", VICTIMS.clone());
+    registry.register("scheduler_unschedulable_pods", "Unschedulable pods, by rejecting plugin", REFUSING.clone());
+    registry.register("scheduler_pending_pods", "Pending pods, by queue", PENDING.clone());
+    registry.register("scheduler_queue_incoming_pods", "Pods added to queues, by queue and event", INCOMING.clone());
+    registry.register("scheduler_preemption_attempts", "Preemption attempts", PREEMPTIONS.clone());
+    registry.register("scheduler_preemption_victims", "Victims selected per preemption", VICTIMS.clone());
 }
 
 /// Results of an attempt.

@@ -1,7 +1,7 @@
-//! Pods that wait: the most important first, then who has waited longest. Time is an argument.
+//! The scheduling queue, ordered by priority and then by waiting time. Time is an argument.
 //!
-//! A pod is active, backing off after a failure, unschedulable until news come that may help, gated until its gates
-//! are gone, or in flight while it is decided on and bound. Invariant: a pod is in exactly one of these places.
+//! A pod is active, in backoff after a failure, unschedulable until a relevant event occurs, gated until its scheduling gates are
+//! removed, or in flight while it is scheduled and bound. Invariant: a pod is in exactly one of these states.
 
 use std::{
     cmp::Reverse,

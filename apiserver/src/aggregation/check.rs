@@ -1,4 +1,4 @@
-//! Whether a server elsewhere can be reached: first by what the objects say, then by asking it.
+//! Availability check for an aggregated API server: first from its Service and EndpointSlices, then by probing it.
 
 use std::{sync::Arc, time::Duration};
 

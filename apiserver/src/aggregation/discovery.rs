@@ -1,5 +1,5 @@
-//! Discovery with what others serve. Pure: a document that speaks of this server's own resources goes in, one that
-//! speaks of all comes out, groups and versions by their priorities.
+//! Adds aggregated APIs to discovery. Pure: takes a document that lists this server's own resources and returns one that
+//! lists all of them, with groups and versions sorted by priority.
 
 use std::cmp::Reverse;
 

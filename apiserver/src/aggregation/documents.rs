@@ -1,4 +1,4 @@
-//! What a server elsewhere says of a group version: read from it, and made into the form that this server merges.
+//! Fetches an aggregated API server's documents for a group version and converts them to the form that this server merges.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Follows the servers elsewhere: asks each whether it is there and what it serves, and keeps the table.
+//! APIService availability controller: probes each aggregated API server, fetches its documents and maintains the table.
 //!
-//! In: APIServices, Services and endpoints in the cache. Out: the table, and the condition `Available`. Every server
-//! does this for itself, for it is its own way to them that counts; what they write is the same.
+//! In: APIServices, Services and endpoints from the cache. Out: the table and the `Available` condition. Every API server
+//! runs this controller, because its own connectivity to the backends is what matters; they all write the same condition.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -47,7 +47,7 @@ static LOST: LazyLock<Family<Vec<(&'static str, String)>, Counter>> = LazyLock::
 
 /// Makes what is counted part of `/metrics`.
 pub fn count(registry: &mut Registry) {
-    registry.register("aggregator_unavailable_apiservice", "How often an APIService's server was lost", LOST.clone());
+    registry.register("aggregator_unavailable_apiservice", "Times an APIService became unavailable", LOST.clone());
 }
 
 /// What is known of one server.
@@ -67,7 +67,7 @@ struct Watched {
 }
 
 /// How a look at one server ended.
-struct Looked {
+struct CheckResult {
     name: String,
     spec: Value,
     verdict: Verdict,
@@ -89,7 +89,7 @@ impl Watched {
         }
     }
 
-    fn learn(&mut self, looked: Looked, now: Instant) {
+    fn learn(&mut self, looked: CheckResult, now: Instant) {
         self.is_asked = false;
         if self.is_reached && self.failures == 0 && !looked.verdict.is_available {
             LOST.get_or_create(&vec![("name", looked.name.clone()), ("reason", looked.verdict.reason.to_owned())]).inc();
@@ -123,7 +123,7 @@ async fn look(
     target: Target,
     tls: Result<Arc<ClientConfig>, String>,
     before: Arc<Documents>,
-) -> Looked {
+) -> CheckResult {
     let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
     let (group, version) = (text("group"), text("version"));
     let path = format!("apis/{group}/{version}");
@@ -142,9 +142,9 @@ async fn look(
         Err(verdict) => (verdict, None),
     };
     if let Err(error) = register::judge(&storage, &name, Some(&spec), &verdict).await {
-        tracing::debug!(name, %error, "the condition of an APIService is not written");
+        tracing::debug!(name, %error, "cannot update the APIService condition");
     }
-    Looked { name, spec, verdict, documents }
+    CheckResult { name, spec, verdict, documents }
 }
 
 fn is_available(object: &Value) -> bool {
@@ -233,7 +233,7 @@ impl Known {
     }
 
     /// Asks all whose turn it is.
-    fn ask(&mut self, storage: &Storage, looks: &mut JoinSet<Looked>, now: Instant) {
+    fn ask(&mut self, storage: &Storage, looks: &mut JoinSet<CheckResult>, now: Instant) {
         for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_asked) {
             let Ok(target) = known.target.clone() else { continue };
             known.is_asked = true;
@@ -247,7 +247,7 @@ impl Known {
         self.watched.values().filter(|known| !known.is_asked && known.target.is_ok()).map(|known| known.due).min()
     }
 
-    fn learn(&mut self, looked: Looked) {
+    fn learn(&mut self, looked: CheckResult) {
         if let Some(known) = self.watched.get_mut(&looked.name).filter(|known| known.spec == looked.spec) {
             known.learn(looked, Instant::now());
             self.is_stale = true;
@@ -341,7 +341,7 @@ mod tests {
         };
         assert!(!is_open(&watched), "this server does not know yet what it serves");
         let documents = Some(Documents { is_current: true, ..Documents::default() });
-        let looked = Looked { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
+        let looked = CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
         if let Some(known) = watched.get_mut("v1.g") {
             known.learn(looked, now);
         }

@@ -1,4 +1,4 @@
-//! Requests on their way to the server that serves their group version.
+//! Proxies requests to the aggregated API server that serves their group version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     outbound::{self, Connections, connections::Server},
     proxy::{
         self,
-        pass::{self, Outgoing},
+        passthrough::{self, Outgoing},
     },
     request::RequestInfo,
     response::{self, Body},
@@ -72,8 +72,8 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
     if addresses.is_empty() {
         return unavailable();
     }
-    let upgrade = call.upgrade.lock().take().filter(|_| pass::is_upgrade(&call.headers));
-    let mut request = pass::outgoing(call, &call.info.path, upgrade.is_some())?;
+    let upgrade = call.upgrade.lock().take().filter(|_| passthrough::is_upgrade(&call.headers));
+    let mut request = passthrough::outgoing(call, &call.info.path, upgrade.is_some())?;
     let sent = match name_user(request.headers_mut(), &call.user) {
         Ok(()) => send(connections, &addresses, remote, tls, request).await,
         Err(error) => Err(error),
@@ -83,15 +83,15 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
         Err(error) => return plain(StatusCode::SERVICE_UNAVAILABLE, format!("error trying to reach service: {error}")),
     };
     if let Some(near) = upgrade.filter(|_| found.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        return Ok(pass::switch(call, near, found));
+        return Ok(passthrough::switch(call, near, found));
     }
     if found.status().is_redirection() && found.headers().contains_key(http::header::LOCATION) {
         let words = "the backend attempted to redirect this request, which is not permitted";
         return plain(StatusCode::BAD_GATEWAY, words.to_owned());
     }
     let (mut head, body) = found.into_parts();
-    pass::clean(&mut head.headers);
-    Ok(Response::from_parts(head, pass::body(body)))
+    passthrough::clean(&mut head.headers);
+    Ok(Response::from_parts(head, passthrough::body(body)))
 }
 
 /// Sends a request to one of these addresses, over a connection that waits or a new one.
@@ -163,7 +163,7 @@ async fn while_there<T>(address: &str, answer: impl Future<Output = T>) -> Optio
 fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD) && !request.headers().contains_key(header::UPGRADE);
     (reads && request.body().is_end_stream()).then(|| {
-        let mut copy = Request::new(pass::nothing());
+        let mut copy = Request::new(passthrough::nothing());
         copy.method_mut().clone_from(request.method());
         copy.uri_mut().clone_from(request.uri());
         copy.headers_mut().clone_from(request.headers());
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn only_what_reads_is_asked_twice() {
-        let may = |request: http::request::Builder| again(&request.body(pass::nothing()).unwrap()).is_some();
+        let may = |request: http::request::Builder| again(&request.body(passthrough::nothing()).unwrap()).is_some();
         assert!(may(Request::get("/a")) && !may(Request::post("/a")));
         assert!(!may(Request::get("/a").header("upgrade", "websocket")), "it may be a command");
     }

@@ -1,10 +1,10 @@
-//! Group versions that this server serves without keeping their objects: other servers' and its own figures.
+//! The aggregation layer: group versions served without storing their objects (aggregated API servers, built-in metrics).
 //!
-//! In: the APIServices in the cache. Out: a [`Table`] that the request path looks group versions up in; requests that
-//! are passed on with who asks in their headers ([`forward`]); conditions that say whether a server can be reached
-//! ([`check`], [`follow`]); discovery and OpenAPI documents with what those servers serve ([`discovery`], [`openapi`]);
-//! and an APIService for each group version that this server keeps itself ([`register`]).
-//! Invariant: a server elsewhere learns a user's name and never its credentials.
+//! In: the APIServices in the cache. Out: a [`Table`] in which the request path looks up group versions; proxied requests
+//! with the user in their headers ([`forward`]); availability conditions ([`check`], [`follow`]); discovery and OpenAPI
+//! documents that include aggregated APIs ([`discovery`], [`openapi`]); and an APIService for each group version that this
+//! server stores itself ([`register`]).
+//! Invariant: an aggregated API server receives a user's name, never the user's credentials.
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/api-extension/apiserver-aggregation/>
 
 mod check;

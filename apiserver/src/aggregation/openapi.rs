@@ -1,5 +1,5 @@
-//! OpenAPI with what others serve. Version 3 is a document for each group version, which its server is asked for;
-//! version 2 is one for everything, into which their parts are merged. Pure but for [`document`].
+//! Adds aggregated APIs to OpenAPI. v3 has one document per group version, which is fetched from its server; v2 is a single
+//! document into which their parts are merged. Pure except for [`document`].
 
 use std::sync::Arc;
 

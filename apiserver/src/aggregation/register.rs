@@ -1,7 +1,7 @@
-//! An APIService for each group version that this server keeps itself: clients list them to see what there is.
+//! Auto-registers an APIService for each local group version, because clients list APIServices to find the available APIs.
 //!
-//! Those of built-in groups are seen to once, when a server starts; those of custom resources come and go with their
-//! definitions. One that somebody else has made, or taken over, is left alone.
+//! Those of built-in groups are reconciled once, at startup; those of custom resources are created and deleted with their
+//! CRDs. An APIService that another client created or took over is left unchanged.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Which group versions others serve, at one moment.
+//! A snapshot of the aggregated group versions and their backends.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{
     outbound::{Connections, Target},
-    proxy::pass::Outgoing,
+    proxy::passthrough::Outgoing,
 };
 
 /// A group version that is not kept in the store.

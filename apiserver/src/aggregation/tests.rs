@@ -1,4 +1,4 @@
-//! An API server elsewhere, registered, asked and gone again, through a server over a store in memory.
+//! Tests that register, call and remove an aggregated API server, through an API server with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{

@@ -1,7 +1,7 @@
-//! How servers elsewhere know that a request comes from this one, and whom its headers name.
+//! Publishes how aggregated API servers authenticate requests from this server and read the user from their headers.
 //!
-//! In: the certificate that this server shows them, and the authorities of clients and of that certificate. Out: the
-//! ConfigMap that they read, and one that was there before mended.
+//! In: this server's proxy client certificate, the client CAs and the front proxy CA. Out: the ConfigMap that aggregated API
+//! servers read; an existing one is reconciled.
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/configure-aggregation-layer/>
 
 use std::sync::Arc;

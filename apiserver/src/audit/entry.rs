@@ -1,7 +1,7 @@
-//! A request's entry in the audit log, open from its beginning to its end.
+//! The audit context of a request, open for the request's whole lifetime.
 //!
-//! What learns something of the request says it to the entry. Invariant: the last event is written when nobody holds the entry
-//! any more, however the request ended: answered, given up, or after hours of a session that had taken its connection over.
+//! Each processing step adds its information to the entry. Invariant: the final event is written when the last reference to the
+//! entry is dropped, however the request ended: with a response, cancelled, or after hours on an upgraded connection.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     Log, Record,
-    event::{BODY_BYTES_MAX, Learned, TRUNCATED},
+    event::{BODY_BYTES_MAX, Details, TRUNCATED},
     policy::{Level, Stage},
 };
 use crate::{auth::UserInfo, authorization::Decision};
@@ -26,7 +26,7 @@ pub struct Notes(pub Vec<(&'static str, String)>);
 #[derive(Debug)]
 pub struct Entry {
     record: Record,
-    learned: Mutex<Learned>,
+    learned: Mutex<Details>,
     last: Mutex<Stage>,
     log: Log,
 }

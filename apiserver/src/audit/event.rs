@@ -1,4 +1,4 @@
-//! One line of the audit log: an `audit.k8s.io/v1` Event.
+//! Builds an `audit.k8s.io/v1` Event, which is one line of the audit log.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -35,7 +35,7 @@ pub struct Record {
 
 /// What is learned of a request on its way.
 #[derive(Clone, Debug, Default)]
-pub struct Learned {
+pub struct Details {
     /// Whom it speaks for, if not for its user.
     pub impersonated: Option<UserInfo>,
     /// The verb that let it, where that was a narrow one.
@@ -83,7 +83,7 @@ impl Record {
 
     /// The event of a stage.
     #[must_use]
-    pub fn event(&self, stage: Stage, learned: &Learned, now: Timestamp) -> Value {
+    pub fn event(&self, stage: Stage, learned: &Details, now: Timestamp) -> Value {
         let micro = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         let mut event = json!({
             "kind": "Event",
@@ -110,7 +110,7 @@ impl Record {
         event
     }
 
-    fn add(&self, learned: &Learned, event: &mut Value) {
+    fn add(&self, learned: &Details, event: &mut Value) {
         if let Some(user) = &learned.impersonated {
             event["impersonatedUser"] = json!(user);
         }
@@ -137,7 +137,7 @@ impl Record {
         }
     }
 
-    fn reference(&self, learned: &Learned) -> Value {
+    fn reference(&self, learned: &Details) -> Value {
         let mut reference = serde_json::Map::new();
         for (field, text) in [
             ("resource", &self.info.resource),

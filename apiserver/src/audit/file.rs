@@ -1,6 +1,6 @@
-//! The audit log's file: when it is large another is begun, and old ones are kept for a time.
+//! The audit log's file backend: rotates the file by size and retains old files for a limited time.
 //!
-//! Old files are named as kube-apiserver names them: `audit-2026-01-31T10-20-30.456.log`.
+//! Rotated files are named as in kube-apiserver: `audit-2026-01-31T10-20-30.456.log`.
 
 use std::{
     io::{ErrorKind, Result},
@@ -123,7 +123,7 @@ impl Output {
         }
         // The log goes on, however many old files there are.
         if let Err(error) = self.remove_superseded(now).await {
-            tracing::warn!(folder = %self.place.folder().display(), %error, "cannot remove old files of the audit log");
+            tracing::warn!(directory = %self.place.folder().display(), %error, "cannot remove rotated audit log files");
         }
         Ok(())
     }

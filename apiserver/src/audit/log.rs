@@ -1,4 +1,4 @@
-//! The log: a policy, and where events go. Each place has a bounded queue; what does not fit is counted, and never waited for.
+//! The audit log: a policy and its backends. Each backend has a bounded queue; overflow is dropped and counted, never awaited.
 
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ impl Log {
 
     /// Makes its counters part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("apiserver_audit_event", "Events that were recorded", self.events.clone());
-        registry.register("apiserver_audit_error", "Events that were lost", self.errors.clone());
+        registry.register("apiserver_audit_event", "Audit events recorded", self.events.clone());
+        registry.register("apiserver_audit_error", "Audit events dropped", self.errors.clone());
     }
 
     /// What is recorded.

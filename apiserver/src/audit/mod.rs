@@ -1,6 +1,6 @@
-//! The audit log: who did what, by a policy, as lines of JSON in a file and as lists for a webhook.
+//! Auditing: records requests according to a policy, as JSON lines in a file and as batches sent to a webhook.
 //!
-//! In: a request at its stages. Out: `audit.k8s.io/v1` Events. Invariant: recording never makes a request wait.
+//! In: a request at each audit stage. Out: `audit.k8s.io/v1` Events. Invariant: recording never blocks a request.
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/audit/>
 
 mod entry;

@@ -1,4 +1,4 @@
-//! What is recorded of which request: an `audit.k8s.io/v1` Policy, its first rule that covers a request deciding.
+//! The `audit.k8s.io/v1` Policy: the first rule that matches a request decides what is recorded.
 
 use kontiki_api::field::FieldError;
 use serde::Deserialize;

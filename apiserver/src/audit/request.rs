@@ -1,4 +1,4 @@
-//! A request on its way through the audit log.
+//! The audit steps in the request path: opening the entry, recording the body, and closing the entry.
 
 use std::{borrow::Cow, sync::Arc};
 

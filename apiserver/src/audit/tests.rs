@@ -1,4 +1,4 @@
-//! What the file says of requests.
+//! Tests of the events that requests produce in the audit log file.
 #![allow(clippy::unwrap_used)]
 
 use http::{Method, Request, StatusCode};

@@ -1,4 +1,4 @@
-//! Events on their way to a webhook: many together, and again while it is away.
+//! The audit webhook backend: sends events in batches and retries while the webhook is unavailable.
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/audit/#webhook-backend>
 
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
         let list = json!({ "kind": "EventList", "apiVersion": "audit.k8s.io/v1", "metadata": {}, "items": batch });
         if let Err(error) = deliver(&settings, &list).await {
             errors.inc_by(count as u64);
-            tracing::warn!(error, count, "events of the audit log are lost: their webhook does not take them");
+            tracing::warn!(error, count, "dropped audit events: cannot deliver them to the webhook");
         }
     }
 }
@@ -47,7 +47,7 @@ async fn deliver(settings: &Settings, list: &Value) -> Result<(), String> {
     for _ in 1..ATTEMPTS {
         match settings.server.post(list, DEADLINE).await {
             Ok(_) => return Ok(()),
-            Err(error) => tracing::debug!(error, "events of the audit log are sent again"),
+            Err(error) => tracing::debug!(error, "cannot send audit events; retrying"),
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
         pause = pause.mul_f64(1.5);

@@ -1,4 +1,4 @@
-//! Decides who a request comes from.
+//! Authenticates a request: determines its user from the credentials that it presents.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -221,7 +221,7 @@ impl Authenticator {
         };
         if let Some(user) = self.user_of(token, now).await {
             return user.map(Authenticated::from).map_err(|reason| {
-                tracing::debug!(reason, "refused a user's token");
+                tracing::debug!(reason, "rejected a user token");
                 Status::unauthorized()
             });
         }
@@ -231,7 +231,7 @@ impl Authenticator {
                 if let Some(known) = self.webhook_user(token, &self.audiences).await {
                     return Ok(known.user.into());
                 }
-                tracing::debug!(%reason, "refused a bearer token");
+                tracing::debug!(%reason, "rejected a bearer token");
                 Err(Status::unauthorized())
             }
             Err(TokenError::Unknown(status)) => Err(*status),
@@ -257,7 +257,7 @@ impl Authenticator {
     /// The user of a token that the webhook knows, if there is one.
     pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Option<Known> {
         let answer = self.webhook.as_ref()?.user(token, audiences, &self.audiences).await;
-        answer.inspect_err(|reason| tracing::debug!(reason, "the webhook names no user of a token")).ok()
+        answer.inspect_err(|reason| tracing::debug!(reason, "webhook token authentication failed")).ok()
     }
 
     /// Checks a token for some audiences, its bound objects included.
@@ -301,7 +301,7 @@ impl Authenticator {
         if let Some(day) = &usage.day
             && let Err(status) = self.objects.label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
         {
-            tracing::warn!(namespace = claims.namespace, name = claims.secret, %status, "cannot write down that a token was used");
+            tracing::warn!(namespace = claims.namespace, name = claims.secret, %status, "cannot record legacy token use");
         }
         if let Some(reason) = usage.invalid {
             self.metrics.invalid.inc();

@@ -1,4 +1,4 @@
-//! Tokens with which a node joins: `ID.SECRET`, good while a Secret of `kube-system` says so.
+//! Bootstrap tokens, which nodes use to join: `ID.SECRET`, valid while a matching Secret in `kube-system` allows it.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>
 

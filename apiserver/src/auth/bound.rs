@@ -1,4 +1,4 @@
-//! Whether the objects that a token is bound to still stand.
+//! Checks that the objects a token is bound to still exist.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{

@@ -1,4 +1,4 @@
-//! What a service account's token says.
+//! The claims of a ServiceAccount token.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#bound-service-account-tokens>
 
@@ -69,7 +69,7 @@ impl Claims {
     pub fn check(&self, issuer: &str, audiences: &[String], now: Timestamp) -> Result<(), &'static str> {
         let now = now.as_second();
         if self.iss != issuer {
-            return Err("token was issued by somebody else");
+            return Err("token has an unexpected issuer");
         }
         if now >= self.exp {
             return Err("service account token has expired");

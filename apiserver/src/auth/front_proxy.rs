@@ -1,7 +1,7 @@
-//! Users that a proxy in front of this server names in headers.
+//! Request header authentication: a front proxy passes the user in headers.
 //!
-//! In: a connection whose certificate the front proxies' authority has signed, and headers. Out: the user whom they name.
-//! From everybody else the headers say nothing, and nobody behind this server gets to see them.
+//! In: a connection whose certificate is signed by the front proxy CA, and the headers. Out: the user that they identify.
+//! The headers are ignored on all other connections, and are never forwarded to backends.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#authenticating-proxy>
 
 use http::{HeaderMap, HeaderName};
@@ -35,7 +35,7 @@ pub struct UserHeaders {
 
 /// Why names of headers cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no name of a header")]
+#[error("{0:?} is not a valid header name")]
 pub struct HeaderError(String);
 
 impl Default for UserHeaders {
@@ -58,7 +58,7 @@ impl UserHeaders {
     /// Reads lists of names, separated by commas.
     ///
     /// # Errors
-    /// One is no name of a header.
+    /// One is not a valid header name.
     pub fn parse(names: &str, uids: &str, groups: &str, extra_prefixes: &str) -> Result<Self, HeaderError> {
         let prefixes = parse(extra_prefixes)?.into_iter().map(|prefix| prefix.as_str().to_owned()).collect();
         Ok(Self { names: parse(names)?, uids: parse(uids)?, groups: parse(groups)?, extra_prefixes: prefixes })

@@ -1,9 +1,9 @@
-//! Impersonation: a user who may speaks as somebody else.
+//! Impersonation: an authorized user acts as another user.
 //!
-//! In: the `Impersonate-*` headers of a request. Out: the ways in which its user may become somebody else, each with every
-//! permission that it needs. Who has the verb `impersonate` for a name, and for each group, identifier and extra value, may then
-//! do all that the other may. The other ways are narrower: `impersonate:user-info` and its like for whom, and
-//! `impersonate-on:user-info:get` for what.
+//! In: the `Impersonate-*` headers of a request. Out: the modes in which its user could impersonate the target, each with all
+//! the permissions that it requires. A user with the `impersonate` verb on the name and on each group, UID and extra value may do
+//! everything that the target may. The other modes are constrained: `impersonate:user-info` and similar verbs limit the target,
+//! and verbs such as `impersonate-on:user-info:get` limit the action.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/user-impersonation/>
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// A way to speak as somebody else.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct Mode {
     /// All that the real user must be allowed to do.
     pub needs: Vec<Attributes>,
     /// What nobody may be in this way, whatever they are allowed, and why.
@@ -88,7 +88,7 @@ impl Impersonation {
 
     /// The ways that are open to a user for a request, the narrowest first.
     #[must_use]
-    pub fn ways(&self, user: &UserInfo, request: &Attributes) -> Vec<Way> {
+    pub fn ways(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
         let mut ways = Vec::new();
         for mode in self.modes(user) {
             let constraint = format!("impersonate:{mode}");
@@ -104,9 +104,9 @@ impl Impersonation {
                 needs.truncate(end);
             }
             needs.insert(0, Attributes { verb: format!("impersonate-on:{mode}:{}", request.verb), ..request.clone() });
-            ways.push(Way { needs, flaw, user: self.clone().user(true), constraint: Some(constraint) });
+            ways.push(Mode { needs, flaw, user: self.clone().user(true), constraint: Some(constraint) });
         }
-        ways.push(Way { needs: self.needs("impersonate", ""), flaw: None, user: self.clone().user(false), constraint: None });
+        ways.push(Mode { needs: self.needs("impersonate", ""), flaw: None, user: self.clone().user(false), constraint: None });
         ways
     }
 
@@ -223,7 +223,7 @@ mod tests {
         let wanted = wanted.unwrap().unwrap();
         let request = Attributes { verb: "list".into(), resource: "pods".into(), ..Attributes::default() };
         let ways = wanted.ways(&UserInfo::default(), &request);
-        let told = |way: &Way| -> Vec<String> {
+        let told = |way: &Mode| -> Vec<String> {
             let one = |need: &Attributes| format!("{} {} {} {}", need.verb, need.group, need.resource_path(), need.name);
             way.needs.iter().map(one).collect()
         };

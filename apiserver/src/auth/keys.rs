@@ -1,8 +1,8 @@
-//! The keys that sign and verify service accounts' tokens.
+//! The keys that sign and verify ServiceAccount tokens.
 //!
-//! In: a private key in PEM (ECDSA P-256 in PKCS#8, or RSA), shared by all servers, and the keys of others who
-//! are believed; or a signer elsewhere that has them. Out: tokens, and the claims of tokens whose signature is right. A signature
-//! is checked once and its claims are remembered by the token's hash; time and bound objects are checked on every request.
+//! In: a PEM private key (ECDSA P-256 in PKCS#8, or RSA) shared by all servers, plus other trusted keys; or an external signer
+//! that holds the keys. Out: tokens, and the claims of tokens with a valid signature. A signature is verified once and its
+//! claims are cached by the token's hash; validity period and bound objects are checked on every request.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -40,7 +40,7 @@ pub enum KeyError {
     #[error("service account key: neither ECDSA P-256 in PKCS#8 nor RSA")]
     Unsupported,
     /// Only whoever has the key signs.
-    #[error("the key that signs tokens is elsewhere")]
+    #[error("the token signing key is held by an external signer")]
     Elsewhere,
     /// The library refused.
     #[error("service account key: {0}")]
@@ -50,7 +50,7 @@ pub enum KeyError {
 /// Signs and verifies tokens.
 pub struct Keys {
     signing: Signing,
-    remembered: Mutex<Remembered>,
+    remembered: Mutex<VerifiedTokens>,
 }
 
 enum Signing {
@@ -61,12 +61,12 @@ enum Signing {
 
 /// Claims of tokens whose signature was good by keys of one time.
 #[derive(Default)]
-struct Remembered {
+struct VerifiedTokens {
     since: Option<Instant>,
     claims: HashMap<[u8; 32], Arc<Claims>>,
 }
 
-impl Remembered {
+impl VerifiedTokens {
     fn of(&self, since: Option<Instant>, hash: &[u8; 32]) -> Option<Arc<Claims>> {
         if self.since == since { self.claims.get(hash).cloned() } else { None }
     }
@@ -177,7 +177,7 @@ impl Keys {
         let claims: Arc<Claims> = Arc::new(decode(&public, token)?);
         let mut remembered = self.remembered.lock();
         if remembered.since != since || remembered.claims.len() >= REMEMBERED_MAX {
-            *remembered = Remembered { since, claims: HashMap::new() };
+            *remembered = VerifiedTokens { since, claims: HashMap::new() };
         }
         remembered.claims.insert(hash, Arc::clone(&claims));
         Some(claims)

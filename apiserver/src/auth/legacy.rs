@@ -1,6 +1,6 @@
-//! Tokens that live in Secrets: what they say, when they are good, and the Secrets that want one.
+//! Legacy Secret-based ServiceAccount tokens: their claims, their validation, and the Secrets that need one.
 //!
-//! Such a token has no end of its own: it is good while its Secret holds it and its account is there.
+//! Such a token does not expire: it is valid while its Secret holds it and its ServiceAccount exists.
 //! <https://kubernetes.io/docs/concepts/configuration/secret/#serviceaccount-token-secrets>
 
 use base64::{Engine, prelude::BASE64_STANDARD};

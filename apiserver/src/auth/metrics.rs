@@ -1,4 +1,4 @@
-//! What is counted of tokens and certificates, under kube-apiserver's names.
+//! Token and client certificate metrics, under kube-apiserver's names.
 
 use prometheus_client::{
     metrics::{counter::Counter, histogram::Histogram},
@@ -25,7 +25,7 @@ const LEFT: [f64; 14] = [
     360.0 * DAY,
 ];
 
-/// Uses of tokens that live in Secrets, and of certificates.
+/// Uses of Secret-based tokens, and of certificates.
 #[derive(Clone, Debug)]
 pub struct TokenMetrics {
     /// All of them.
@@ -55,14 +55,14 @@ impl TokenMetrics {
     /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("serviceaccount_{name}");
-        registry.register(name("legacy_tokens"), "Uses of tokens that live in Secrets", self.legacy.clone());
-        registry.register(name("legacy_manual_token_uses"), "Uses of those that were asked for", self.manual.clone());
-        registry.register(name("legacy_auto_token_uses"), "Uses of those that accounts once got", self.generated.clone());
+        registry.register(name("legacy_tokens"), "Uses of Secret-based tokens", self.legacy.clone());
+        registry.register(name("legacy_manual_token_uses"), "Uses of manually created Secret-based tokens", self.manual.clone());
+        registry.register(name("legacy_auto_token_uses"), "Uses of auto-generated Secret-based tokens", self.generated.clone());
         let invalid = self.invalid.clone();
-        registry.register(name("invalid_legacy_auto_token_uses"), "Uses of those that are good no more", invalid);
-        registry.register(name("valid_tokens"), "Uses of pods' tokens in their time", self.valid.clone());
-        registry.register(name("stale_tokens"), "Uses of those that should have been renewed", self.stale.clone());
-        let help = "How long certificates are good yet that requests come with";
+        registry.register(name("invalid_legacy_auto_token_uses"), "Uses of invalidated auto-generated tokens", invalid);
+        registry.register(name("valid_tokens"), "Uses of projected tokens that are not stale", self.valid.clone());
+        registry.register(name("stale_tokens"), "Uses of projected tokens that are overdue for renewal", self.stale.clone());
+        let help = "Remaining lifetime of the client certificates that requests present";
         registry.register("apiserver_client_certificate_expiration_seconds", help, self.certificates.clone());
     }
 }

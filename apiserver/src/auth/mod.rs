@@ -1,9 +1,9 @@
-//! Who is asking: from a TLS connection and a request's headers to a [`UserInfo`].
+//! Authentication: from a TLS connection and a request's headers to a [`UserInfo`].
 //!
-//! In: the client's verified certificate and the request's headers. Out: a user with groups, or
-//! 401. A front proxy's headers speak first, then a certificate (CN is the name, O are the groups), then a
-//! token of a user or a service account; who shows neither is `system:anonymous`, and who shows a bad one is refused.
-//! Invariant: a token is good only while the objects it is bound to exist under the same UID.
+//! In: the client's verified certificate and the request's headers. Out: a user with groups, or 401. Front proxy headers take
+//! precedence, then a certificate (CN is the name, O are the groups), then a user or ServiceAccount token. A request without
+//! credentials is `system:anonymous`; one with invalid credentials is rejected.
+//! Invariant: a token is valid only while the objects it is bound to exist with the same UID.
 //!
 //! Start at [`Authenticator`].
 

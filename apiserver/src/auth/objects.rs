@@ -1,4 +1,4 @@
-//! Read access to objects, as authentication and admission need it.
+//! Read access to objects for authentication and admission.
 
 use async_trait::async_trait;
 use kontiki_api::{object::meta, registry, resources::ResourceKey, status::Status};

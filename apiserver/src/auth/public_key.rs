@@ -1,4 +1,4 @@
-//! Public keys: what verifies service accounts' tokens, and what is published of it.
+//! Public keys that verify ServiceAccount tokens, and the form in which they are published.
 
 use jsonwebtoken::{Algorithm, DecodingKey};
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RsaKeyPair};

@@ -1,4 +1,4 @@
-//! TokenReview and SelfSubjectReview: questions about who somebody is.
+//! TokenReview and SelfSubjectReview: requests that return the identity of a token or of the caller.
 
 use jiff::Timestamp;
 use kontiki_api::{

@@ -1,7 +1,7 @@
-//! A signer of service accounts' tokens outside this server: a program on a Unix socket that has the private key.
+//! External JWT signer for ServiceAccount tokens: a process on a Unix socket that holds the private key.
 //!
-//! In: claims. Out: tokens, and the keys that verify them. These are fetched again when the signer says so, and when a token names
-//! one that is not known; the last ones stay good while it cannot be asked.
+//! In: claims. Out: tokens, and the keys that verify them. The keys are refetched according to the signer's refresh hint, and
+//! when a token names an unknown key; the last keys remain valid while the signer is unreachable.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>
 
 mod metrics;
@@ -117,7 +117,7 @@ impl Signer {
             let fetched = shutdown.run_until_cancelled(self.fetch(DEADLINE)).await;
             rest = match fetched {
                 Some(Err(error)) => {
-                    tracing::warn!(error, "cannot fetch the keys of tokens from their signer; those that are known stay good");
+                    tracing::warn!(error, "cannot fetch keys from the external JWT signer; keeping the cached keys");
                     RETRY
                 }
                 _ => self.known().life,

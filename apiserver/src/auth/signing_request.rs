@@ -1,7 +1,7 @@
-//! What a certificate signing request asks for: whose certificate, with which names.
+//! Parses a certificate signing request: the requested subject and names.
 //!
-//! In: PEM in base64, as `spec.request` of a CertificateSigningRequest carries it. Out: names, or why it cannot be read. What a
-//! signer answers is looked at here too.
+//! In: base64-encoded PEM, as in `spec.request` of a CertificateSigningRequest. Out: the names, or a parse error. The
+//! certificates that a signer returns are validated here too.
 
 use std::ops::RangeInclusive;
 

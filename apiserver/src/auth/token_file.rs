@@ -1,6 +1,6 @@
-//! Users whose tokens stand in a file, as `--token-auth-file` names one: a line each, `TOKEN,NAME,UID,"GROUP,GROUP"`.
+//! The static token file of `--token-auth-file`: one line per user, `TOKEN,NAME,UID,"GROUP,GROUP"`.
 //!
-//! The file is read at the start, and its tokens are good until the server is started without them.
+//! The file is read at startup, and its tokens are valid until the server is restarted without them.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#static-token-file>
 
 use std::collections::HashMap;

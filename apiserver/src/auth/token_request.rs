@@ -1,7 +1,7 @@
-//! `serviceaccounts/NAME/token`: issues a token.
+//! TokenRequest (`serviceaccounts/NAME/token`): issues a token.
 //!
-//! Kubelets renew the tokens of pods each hour. For programs that read theirs once, such a token is good for a year; whoever
-//! uses it after its hour is written down.
+//! Kubelets renew pod tokens every hour. For programs that read their token only once, such a token is valid for a year; any
+//! use after the first hour is recorded.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Keeps Secrets of tokens filled. Every server does, by optimistic changes: the first one wins.
+//! The token controller: populates ServiceAccount token Secrets. Every server runs it with optimistic updates; the first wins.
 //!
-//! In: Secrets that were written, those whose account has gone or whose authority has changed, and those that were left wanting
-//! the last time. Invariant: a Secret goes only where its account is known to be gone; who cannot find out looks
-//! again later.
+//! In: Secrets that were written, those whose ServiceAccount was deleted or whose CA changed, and those that the previous pass
+//! could not populate. Invariant: a Secret is deleted only if its ServiceAccount is known to be gone; if that cannot be
+//! determined, the controller retries later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,8 +49,8 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 async fn follow(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
-    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Followed::of(storage, &key)) else { return };
-    let Some(mut authorities) = Authorities::of(storage) else { return };
+    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else { return };
+    let Some(mut authorities) = RootCas::of(storage) else { return };
     let mut news = storage.caches.news_of(&kinds);
     let mut wanting = BTreeSet::new();
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
@@ -69,7 +69,8 @@ async fn follow(storage: &Storage, keys: &Keys) {
             let (namespace, name) = (meta::namespace(&secret), meta::name(&secret));
             authorities.given.insert(key_of(resource, namespace, name), authorities.now_in(namespace));
             let filled = fill(storage, keys, resource, &secret).await;
-            let filled = filled.inspect_err(|status| tracing::debug!(namespace, name, %status, "a Secret may have no token yet"));
+            let filled =
+                filled.inspect_err(|status| tracing::debug!(namespace, name, %status, "cannot populate the token Secret"));
             if filled.is_err() {
                 wanting.insert(key_of(resource, namespace, name));
             }
@@ -78,13 +79,13 @@ async fn follow(storage: &Storage, keys: &Keys) {
 }
 
 /// Which authority each Secret was filled by. ConfigMaps are looked up now and then: to follow them would cost each write of one.
-struct Authorities {
+struct RootCas {
     maps: Arc<ResourceCache>,
     /// By the keys of Secrets.
     given: BTreeMap<String, Option<Arc<CachedObject>>>,
 }
 
-impl Authorities {
+impl RootCas {
     fn of(storage: &Storage) -> Option<Self> {
         Some(Self { maps: storage.caches.of(registry::of(&CONFIG_MAPS)?)?, given: BTreeMap::new() })
     }
@@ -113,12 +114,12 @@ fn is_for_token(secret: &CachedObject) -> bool {
 }
 
 /// A kind, and how far its changes were read.
-struct Followed {
+struct Watched {
     cache: Arc<ResourceCache>,
     window: Option<Window>,
 }
 
-impl Followed {
+impl Watched {
     fn of(storage: &Storage, key: &ResourceKey) -> Option<Self> {
         Some(Self { cache: storage.caches.of(registry::of(key)?)?, window: None })
     }
@@ -134,7 +135,7 @@ impl Followed {
 }
 
 /// Secrets that may need something since the last time; all of them where nobody knows which.
-fn concerned(secrets: &mut Followed, accounts: &mut Followed) -> Vec<Arc<CachedObject>> {
+fn concerned(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<CachedObject>> {
     let (Some(of_secrets), Some(of_accounts)) = (secrets.events(), accounts.events()) else {
         return secrets.cache.snapshot().values().cloned().collect();
     };

@@ -1,8 +1,8 @@
-//! Keeps the ConfigMap that says since when the use of tokens in Secrets is written down: who cleans up may trust no day
-//! before it.
+//! Maintains the ConfigMap that records since when the use of legacy tokens has been tracked. Token cleanup must not rely on
+//! any earlier date.
 //!
-//! Every server does; the first one wins. One that somebody takes away is not made again at once, as a server of another
-//! kind may be of the opinion that it must not be there.
+//! Every server runs this; the first write wins. A deleted ConfigMap is not recreated immediately, because a different kind of
+//! API server may be configured to remove it.
 
 use std::time::Duration;
 
@@ -79,14 +79,14 @@ async fn keep(handle: &Handle) {
     let mut created: Option<Instant> = None;
     loop {
         let wait = match look(handle, storage, &key, created).await {
-            Ok(Looked::Good) => None,
-            Ok(Looked::Created) => {
+            Ok(SyncResult::Good) => None,
+            Ok(SyncResult::Created) => {
                 created = Some(Instant::now());
                 None
             }
-            Ok(Looked::Later(wait)) => Some(wait),
+            Ok(SyncResult::Later(wait)) => Some(wait),
             Err(message) => {
-                tracing::debug!(message, "cannot keep the ConfigMap of token tracking");
+                tracing::debug!(message, "cannot sync the legacy token tracking ConfigMap");
                 Some(RETRY)
             }
         };
@@ -100,27 +100,27 @@ async fn keep(handle: &Handle) {
     }
 }
 
-enum Looked {
+enum SyncResult {
     Good,
     Created,
     Later(Duration),
 }
 
-async fn look(handle: &Handle, storage: &Storage, key: &str, created: Option<Instant>) -> Result<Looked, String> {
+async fn look(handle: &Handle, storage: &Storage, key: &str, created: Option<Instant>) -> Result<SyncResult, String> {
     storage.catch_up().await.map_err(|status| status.message)?;
     let resource = storage.caches.resource_of(key).ok_or("ConfigMaps are not served")?;
     let found = storage.caches.of(resource).and_then(|cache| cache.get(key)).map(|object| object.encoded.value());
     let path = |name: &str| CONFIG_MAPS.path(NAMESPACE, name);
     match plan(found.as_ref(), created.map(|created| created.elapsed()), Timestamp::now()) {
-        Step::Nothing => Ok(Looked::Good),
-        Step::Wait(wait) => Ok(Looked::Later(wait)),
+        Step::Nothing => Ok(SyncResult::Good),
+        Step::Wait(wait) => Ok(SyncResult::Later(wait)),
         Step::Create(map) => match write(handle, Method::POST, &path(""), &map).await? {
-            StatusCode::CREATED => Ok(Looked::Created),
-            StatusCode::CONFLICT => Ok(Looked::Good),
+            StatusCode::CREATED => Ok(SyncResult::Created),
+            StatusCode::CONFLICT => Ok(SyncResult::Good),
             code => Err(code.to_string()),
         },
         Step::Repair(map) => match write(handle, Method::PUT, &path(NAME), &map).await? {
-            StatusCode::OK | StatusCode::CONFLICT | StatusCode::NOT_FOUND => Ok(Looked::Good),
+            StatusCode::OK | StatusCode::CONFLICT | StatusCode::NOT_FOUND => Ok(SyncResult::Good),
             code => Err(code.to_string()),
         },
     }

@@ -1,4 +1,4 @@
-//! A webhook that knows the tokens of users: it is asked with a TokenReview, and its answers are remembered for a while.
+//! Webhook token authentication: sends a TokenReview to the webhook and caches its responses for a limited time.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#webhook-token-authentication>
 
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::{
     UserInfo,
     user::{GROUP_AUTHENTICATED, GROUP_UNAUTHENTICATED, USER_ANONYMOUS},
 };
-use crate::outbound::{kubeconfig::Server, remembered::Remembered};
+use crate::outbound::{kubeconfig::Server, ttl_cache::TtlCache};
 
 /// How long it has for an answer.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub struct Settings {
 pub struct TokenWebhook {
     settings: Settings,
     /// Answers by token and audiences.
-    remembered: Remembered<[u8; 32], Answer>,
+    remembered: TtlCache<[u8; 32], Answer>,
 }
 
 /// Whom the webhook knows by a token.
@@ -48,7 +48,7 @@ impl TokenWebhook {
     /// Nothing was asked yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { settings, remembered: Remembered::default() }
+        Self { settings, remembered: TtlCache::default() }
     }
 
     /// The user of a token that is meant for one of some audiences, or why it has none. `own` are the server's.
@@ -77,7 +77,7 @@ fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
     let status = &review["status"];
     if status["authenticated"] != true {
         let error = status["error"].as_str().unwrap_or_default();
-        return Err(if error.is_empty() { "the webhook does not know the token".to_owned() } else { error.to_owned() });
+        return Err(if error.is_empty() { "the webhook did not authenticate the token".to_owned() } else { error.to_owned() });
     }
     let mut meant: Vec<&str> = status["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if meant.is_empty() {

@@ -1,4 +1,4 @@
-//! The user of a request, and the names that Kubernetes gives to users and groups.
+//! The user of a request, and Kubernetes' well-known user and group names.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Tokens of browsers that open a WebSocket. They can set no other header for it, so a token is one of the protocols that they
-//! offer: `base64url.bearer.authorization.k8s.io.TOKEN`.
+//! Bearer tokens in WebSocket requests. Browsers cannot set other headers on a WebSocket, so they pass the token as a
+//! subprotocol: `base64url.bearer.authorization.k8s.io.TOKEN`.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header};

@@ -1,4 +1,4 @@
-//! What a request wants to do, as authorization sees it, and what it answers.
+//! The request attributes that authorizers evaluate, and the decision that they return.
 
 use kontiki_api::{
     selector::{FieldSelector, LabelSelector},

@@ -1,7 +1,7 @@
-//! Who is asked what a user may do, one after the other: the rules that are known here, and webhooks.
+//! The authorizer chain: the built-in authorizers (Node and RBAC) and webhooks, evaluated in order.
 //!
-//! In: their order, from flags or from a file. Out: those to ask at this moment. A file that changes is read again; one that
-//! cannot be used changes nothing. Who comes first decides, unless it leaves that to the next.
+//! In: the order, from flags or from a file. Out: the current chain. A changed file is reloaded; an invalid one changes
+//! nothing. The first authorizer decides, unless it has no opinion and defers to the next.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -87,7 +87,7 @@ impl Steps {
         let steps = Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
         if let Some((path, text)) = authorities.file.clone() {
             steps.metrics.reloads.in_force(&hash(&text));
-            let followed = Followed { path, text, rules: authorities.rules() };
+            let followed = WatchedFile { path, text, rules: authorities.rules() };
             tokio::spawn(follow(followed, Arc::clone(&steps), shutdown));
         }
         steps
@@ -163,13 +163,13 @@ impl Undecided {
 }
 
 /// A file and what was read from it last.
-struct Followed {
+struct WatchedFile {
     path: PathBuf,
     text: Vec<u8>,
     rules: Rules,
 }
 
-impl Followed {
+impl WatchedFile {
     /// Reads the file again, and puts in force what is new in it.
     async fn look(&mut self, steps: &Steps, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
@@ -180,7 +180,9 @@ impl Followed {
             self.text = text;
             let order = configuration::parse(&self.text).map_err(|error| error.to_string())?;
             let is_known = rules(&order) == self.rules;
-            is_known.then_some(order).ok_or_else(|| "Node and RBAC have to be in it or not as they were at the start".to_owned())
+            is_known
+                .then_some(order)
+                .ok_or_else(|| "the Node and RBAC authorizers cannot be added or removed without a restart".to_owned())
         });
         steps.metrics.reloads.reloaded(order.is_ok(), now);
         let fresh = self::steps(&order?, &steps.metrics);
@@ -190,7 +192,7 @@ impl Followed {
     }
 }
 
-async fn follow(mut followed: Followed, steps: Arc<Steps>, shutdown: CancellationToken) {
+async fn follow(mut followed: WatchedFile, steps: Arc<Steps>, shutdown: CancellationToken) {
     // What has changed since the start is seen at the first look.
     let mut seen = None;
     loop {
@@ -199,7 +201,7 @@ async fn follow(mut followed: Followed, steps: Arc<Steps>, shutdown: Cancellatio
             seen = found;
             if let Err(error) = followed.look(&steps, Timestamp::now()).await {
                 let path = followed.path.display();
-                tracing::error!(%path, error, "the authorization configuration cannot be used; the one before stays in force");
+                tracing::error!(%path, error, "cannot reload the authorization configuration; keeping the previous one");
             }
         }
         tokio::select! {
@@ -317,7 +319,7 @@ mod tests {
         let authorities = Authorities { order: configuration::parse(&text).unwrap(), file: None };
         let (mut registry, ended) = (Registry::default(), CancellationToken::new());
         let steps = Steps::start(&authorities, "a", &mut registry, ended);
-        let mut followed = Followed { path: path.clone(), text, rules: authorities.rules() };
+        let mut followed = WatchedFile { path: path.clone(), text, rules: authorities.rules() };
         write(json!([webhook, nodes, roles]));
         followed.look(&steps, Timestamp::UNIX_EPOCH).await.unwrap();
         assert!(steps.have_webhook());

@@ -1,7 +1,7 @@
-//! The authorizers together: the Node authorizer speaks first of nodes, then the roles of everybody.
+//! The built-in authorizers combined: first the Node authorizer, for nodes, then RBAC, for all users.
 //!
-//! In: what the watch cache reports, by [`super::follow`]. Out: decisions of the state of that moment, and the revision up
-//! to which that state is complete, so that a refusal can be checked against what was written a moment ago.
+//! In: watch cache events, through [`super::follow`]. Out: decisions based on the current state, and the revision up to which
+//! that state is complete, so that a denial can be rechecked against very recent writes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Which requests a webhook is asked about: expressions over the review that it would get.
+//! Match conditions: CEL expressions over the SubjectAccessReview that select which requests are sent to a webhook.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authorization/#using-configuration-file-for-authorization>
 
 use std::{

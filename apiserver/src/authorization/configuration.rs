@@ -1,6 +1,6 @@
-//! The file that `--authorization-config` names: an AuthorizationConfiguration, checked by Kubernetes' rules.
+//! Parses and validates the AuthorizationConfiguration file of `--authorization-config` by Kubernetes' rules.
 //!
-//! In: bytes, and the kubeconfigs that they name. Out: who is asked what users may do, in order, or every mistake at once.
+//! In: bytes, and the kubeconfigs that they reference. Out: the ordered list of authorizers, or all validation errors at once.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authorization/#using-configuration-file-for-authorization>
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
@@ -156,7 +156,7 @@ impl Reader {
             ("Node", None) => Some(Authority::Nodes),
             ("RBAC", None) => Some(Authority::Roles),
             (_, None) => {
-                self.errors.push(FieldError::forbidden(type_field, "rules of nodes, roles and webhooks decide"));
+                self.errors.push(FieldError::forbidden(type_field, "only Node, RBAC and Webhook are supported"));
                 None
             }
         }
@@ -249,7 +249,7 @@ impl Reader {
         let type_ = self.one_of(&type_field, &connection.r#type, &["InClusterConfig", "KubeConfigFile"])?;
         let path = Path::new(&connection.kube_config_file);
         if type_ == "InClusterConfig" {
-            self.errors.push(FieldError::forbidden(type_field, "this server would ask itself"));
+            self.errors.push(FieldError::forbidden(type_field, "not supported: the API server would call itself"));
         } else if connection.kube_config_file.is_empty() {
             self.required(&field, "");
         } else if !path.is_absolute() {

@@ -1,8 +1,8 @@
-//! Nobody hands out more than they hold: the check on writes of roles and bindings.
+//! Privilege escalation prevention: the check on writes of roles and bindings.
 //!
-//! In: the user, the object before and after. Out: 403 in Kubernetes' words, unless the user is a
-//! master, holds every permission that is granted, or may `escalate` the role or `bind` it.
-//! Labels grant too: roles take in the rules of others that are labelled for it.
+//! In: the user, and the old and new object. Out: 403 with Kubernetes' message, unless the user is in `system:masters`, holds
+//! every granted permission, or may `escalate` or `bind` the role.
+//! Labels also grant permissions: an aggregated role includes the rules of the roles whose labels it selects.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>
 
 use kontiki_api::{object::Pointer, resources, resources::ResourceKey, status::Status};

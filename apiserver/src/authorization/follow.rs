@@ -1,4 +1,4 @@
-//! Keeps the authorizers up with the watch cache.
+//! Keeps the built-in authorizers in sync with the watch cache.
 
 use std::sync::Arc;
 

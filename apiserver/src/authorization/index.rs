@@ -1,7 +1,7 @@
-//! Roles and bindings, kept by subject: the state that decisions are made from.
+//! The RBAC index: roles and bindings by subject, from which decisions are made.
 //!
-//! In: one change of a role or a binding at a time, as the watch cache reports it. Out: the rules
-//! that a user holds in a namespace, found without looking at anybody else's bindings.
+//! In: one role or binding change at a time, from the watch cache. Out: the rules that a user holds in a namespace, found
+//! without scanning the bindings of other subjects.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

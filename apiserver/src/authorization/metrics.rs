@@ -1,4 +1,4 @@
-//! What is counted of webhooks that decide what users may do, under kube-apiserver's names.
+//! Authorization webhook metrics, under kube-apiserver's names.
 
 use std::time::Duration;
 
@@ -64,14 +64,14 @@ impl Metrics {
     /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_authorization_{name}");
-        registry.register(name("decisions"), "Requests that were allowed or refused for good", self.decisions.clone());
-        registry.register(name("webhook_evaluations"), "Questions to webhooks", self.questions.clone());
-        registry.register(name("webhook_duration_seconds"), "Time until they answered", self.seconds.clone());
-        let help = "Questions without an answer that were left to others";
+        registry.register(name("decisions"), "Terminal authorization decisions (allowed or denied)", self.decisions.clone());
+        registry.register(name("webhook_evaluations"), "Calls to authorization webhooks", self.questions.clone());
+        registry.register(name("webhook_duration_seconds"), "Authorization webhook latency", self.seconds.clone());
+        let help = "Failed webhook calls that deferred to the next authorizer";
         registry.register(name("webhook_evaluations_fail_open"), help, self.passed_over.clone());
-        let help = "Requests that a webhook was not asked about";
+        let help = "Requests that a webhook's match conditions excluded";
         registry.register(name("match_condition_exclusions"), help, self.exclusions.clone());
-        let help = "Requests of which nobody knows whether a webhook is to be asked";
+        let help = "Errors in evaluating a webhook's match conditions";
         registry.register(name("match_condition_evaluation_errors"), help, self.errors.clone());
         self.reloads.register("apiserver_authorization_config_controller", registry);
     }

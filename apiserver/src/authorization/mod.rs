@@ -1,9 +1,9 @@
-//! What a user may do: the Node authorizer and role-based access control, over state that follows the watch cache, and webhooks.
+//! Authorization: the Node authorizer and RBAC, both synced from the watch cache, and webhooks.
 //!
-//! In: a [`UserInfo`](crate::auth::UserInfo) and the [`Attributes`] of a request. Out: a
-//! [`Decision`]. Deciding is a pure function of the index of roles and the graph of nodes; each takes one change at a
-//! time. Invariant: what no rule allows is denied, and nobody grants what they lack unless they hold `escalate` or
-//! `bind`.
+//! In: a [`UserInfo`](crate::auth::UserInfo) and the [`Attributes`] of a request. Out: a [`Decision`]. A decision is a pure
+//! function of the RBAC index and the node graph, each of which is updated one change at a time.
+//! Invariant: anything that no rule allows is denied, and users cannot grant permissions that they lack unless they hold
+//! `escalate` or `bind`.
 
 mod attributes;
 pub mod authorities;

@@ -1,4 +1,4 @@
-//! What a request's user may do, and who it becomes: the decisions of the authorizer, asked again where it may not know all yet.
+//! Authorization and impersonation in the request path. A decision is retried if the authorizer's state may be stale.
 
 use kontiki_api::status::Status;
 
@@ -10,7 +10,7 @@ use super::{
 use crate::{
     auth::{
         UserInfo,
-        impersonation::{Impersonation, Way},
+        impersonation::{Impersonation, Mode},
         user,
     },
     service::{ApiServer, Call},
@@ -92,7 +92,7 @@ impl ApiServer {
     }
 
     /// The way by which a user may become another for a request. What the narrowest one lacks is told, where none is open.
-    pub(crate) async fn open_way(&self, user: &UserInfo, other: &Impersonation, request: &Attributes) -> Result<Way, Status> {
+    pub(crate) async fn open_way(&self, user: &UserInfo, other: &Impersonation, request: &Attributes) -> Result<Mode, Status> {
         let mut ways = other.ways(user, request);
         let may = |need: &Attributes| self.authorities.allow_at_once(&self.authorizer, user, need);
         if let Some(open) = ways.iter().position(|way| way.flaw.is_none() && way.needs.iter().all(may)) {
@@ -105,11 +105,11 @@ impl ApiServer {
                 Some(status) => drop(refused.get_or_insert(status)),
             }
         }
-        Err(refused.unwrap_or_else(|| Status::internal_error("there is no way to be another user")))
+        Err(refused.unwrap_or_else(|| Status::internal_error("no impersonation mode applies to the request")))
     }
 
     /// What a user lacks for a way. Here who could not be asked has not allowed it.
-    async fn obstacle(&self, user: &UserInfo, way: &Way) -> Option<Status> {
+    async fn obstacle(&self, user: &UserInfo, way: &Mode) -> Option<Status> {
         for need in &way.needs {
             let why = match self.decide(user, need).await {
                 Decision::Allowed(_) => continue,

@@ -1,8 +1,8 @@
-//! Access reviews and rules reviews: questions about what somebody may do.
+//! Access reviews and rules reviews: requests that check what a user may do.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authorization/#checking-api-access>
 
-mod mistakes;
+mod validation;
 
 use std::collections::BTreeMap;
 
@@ -114,7 +114,7 @@ impl<S: Default> Reading<S> {
 }
 
 /// What a review asks.
-pub struct Question {
+pub struct Query {
     /// Of whom.
     pub user: UserInfo,
     /// What they want.
@@ -146,11 +146,11 @@ pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
 ///
 /// # Errors
 /// 422 for a review that says too little or too much.
-pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Question, Status> {
+pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Query, Status> {
     let spec =
         Option::<Spec>::deserialize(&review["spec"]).map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default();
     let about_self = *key == SELF_SUBJECT_ACCESS_REVIEWS;
-    let errors = mistakes::all(key, namespace, &spec, &review["metadata"]);
+    let errors = validation::all(key, namespace, &spec, &review["metadata"]);
     if !errors.is_empty() {
         // Kubernetes names the group alone.
         return Err(Status::invalid(key.group, "", "", &errors));
@@ -165,10 +165,10 @@ pub fn question(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Va
         let (groups, extra) = (spec.groups.unwrap_or_default(), spec.extra.unwrap_or_default());
         UserInfo { name: spec.user, groups, uid: spec.uid, extra }
     };
-    Ok(Question { user, wanted, ignored })
+    Ok(Query { user, wanted, ignored })
 }
 
-impl Question {
+impl Query {
     /// The answer to it.
     #[must_use]
     pub fn answered(self, decision: Decision) -> Value {

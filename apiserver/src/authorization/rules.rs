@@ -1,4 +1,4 @@
-//! Rules of roles: what one allows, and whether some rules cover others.
+//! RBAC policy rules: what a rule allows, and whether one set of rules covers another.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/>
 

@@ -1,4 +1,4 @@
-//! A webhook that decides what users may do: it is asked with a SubjectAccessReview, and its answers are remembered for a while.
+//! The webhook authorizer: sends a SubjectAccessReview to the webhook and caches its responses for a limited time.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/webhook/>
 
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     auth::UserInfo,
-    outbound::{kubeconfig::Server, remembered::Remembered},
+    outbound::{kubeconfig::Server, ttl_cache::TtlCache},
 };
 
 /// Longest question whose answer is remembered: whoever asks writes much of it.
@@ -43,7 +43,7 @@ pub struct Settings {
 /// The webhook.
 pub struct Webhook {
     settings: Settings,
-    remembered: Remembered<String, Decision>,
+    remembered: TtlCache<String, Decision>,
     metrics: Metrics,
 }
 
@@ -51,7 +51,7 @@ impl Webhook {
     /// Nothing was asked yet.
     #[must_use]
     pub fn new(settings: Settings, metrics: Metrics) -> Self {
-        Self { settings, remembered: Remembered::default(), metrics }
+        Self { settings, remembered: TtlCache::default(), metrics }
     }
 
     /// That it has no answer.
@@ -91,7 +91,7 @@ impl Webhook {
         let answer = self.settings.server.ask(&review, self.settings.timeout).await;
         let (answer, result) = match answer {
             Ok(answer) if answer.is_object() => (Ok(answer), "success"),
-            Ok(_) => (Err("the answer is no SubjectAccessReview".to_owned()), "error"),
+            Ok(_) => (Err("the response is not a SubjectAccessReview".to_owned()), "error"),
             Err(error) if begin.elapsed() >= self.settings.timeout => (Err(error), "timeout"),
             Err(error) => (Err(error), "error"),
         };
@@ -99,7 +99,7 @@ impl Webhook {
         let decision = match answer {
             Ok(answer) => read(&answer["status"]),
             Err(error) => {
-                tracing::warn!(name, error, "the webhook for authorization cannot be asked");
+                tracing::warn!(name, error, "cannot call the authorization webhook");
                 if !self.settings.is_strict {
                     self.metrics.passed_over(name, result);
                 }

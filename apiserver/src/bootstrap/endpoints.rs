@@ -1,8 +1,7 @@
-//! The endpoints of the `kubernetes` Service: the servers that are alive.
+//! Reconciles the endpoints of the `kubernetes` Service with the live API servers.
 //!
-//! In: a key of each server's in the store, which vanishes with its lease when the server stops renewing it. Out:
-//! one EndpointSlice and one Endpoints object with the addresses of those that are there, written by whoever sees them
-//! differ.
+//! In: one key per server in the store, attached to a lease that expires when the server stops renewing it. Out: one
+//! EndpointSlice and one Endpoints object with the addresses of the live servers, updated by any server that sees a difference.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -35,7 +34,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let mut lease = 0;
     loop {
         if let Err(error) = tend(&handle, &mut lease).await {
-            tracing::debug!(error, "the endpoints of the kubernetes Service are not up to date");
+            tracing::debug!(error, "cannot reconcile the endpoints of the kubernetes Service");
         }
         tokio::select! {
             () = tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1))) => {}
@@ -44,7 +43,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
     let revoked = handle.server().options.kv.lease_revoke(pb::LeaseRevokeRequest { id: lease });
     if !matches!(tokio::time::timeout(FAREWELL_MAX, revoked).await, Ok(Ok(_))) {
-        tracing::debug!("this server is an endpoint until its lease has run out");
+        tracing::debug!("cannot revoke the endpoint lease; this server remains an endpoint until it expires");
     }
 }
 

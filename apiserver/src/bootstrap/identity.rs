@@ -1,7 +1,7 @@
-//! A Lease for each API server, by which clients see which there are:
+//! API server identity: one Lease per server, so that clients can list the servers with
 //! `kubectl -n kube-system get leases -l apiserver.kubernetes.io/identity=kube-apiserver`.
 //!
-//! In: this machine's name. Out: this server's Lease, renewed while it runs, and none of those that have run out.
+//! In: the hostname. Out: this server's Lease, renewed while it runs. Expired Leases are deleted.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     loop {
         let tended = tend(&handle, host, &holder, Timestamp::now()).await;
         if let Err(message) = &tended {
-            tracing::debug!(message, "the Leases of API servers are not up to date");
+            tracing::debug!(message, "cannot sync the API server identity Leases");
         }
         let rest = if tended.is_ok() { PERIOD } else { RETRY };
         if cancel.run_until_cancelled(tokio::time::sleep(rest.mul_f64(rand::random_range(0.9..1.1)))).await.is_none() {

@@ -1,12 +1,11 @@
-//! What a cluster has from its first moment: the system namespaces, the default roles, the Services of the
-//! API and of DNS.
+//! The objects that every cluster starts with: the system namespaces, the default roles, and the API and DNS Services.
 //!
-//! In: a started API server. Out: objects, written through the same path as any client's. Every
-//! server tries; what another one has made already is left as it is, and roles get back what they lack.
+//! In: a running API server. Out: objects, written through the same path as any client's. Every server attempts this; objects
+//! that another server already created are left unchanged, except that roles are reconciled to restore what they lack.
 
 mod endpoints;
 mod identity;
-mod lasting;
+mod repair;
 mod roles;
 
 use std::{sync::Arc, time::Duration};
@@ -72,7 +71,7 @@ async fn make_and_keep(handle: Handle, tls: Arc<Followed>, cancel: CancellationT
         ensure_until_done(&handle, &key, &trust, &cancel),
         endpoints::run(handle.clone(), ending.clone()),
         identity::run(handle.clone(), cancel.clone()),
-        lasting::run(handle.clone(), tls, cancel.clone()),
+        repair::run(handle.clone(), tls, cancel.clone()),
         repair::run(handle.clone(), node_ports, cancel.clone()),
         token_tracking::run(handle.clone(), cancel.clone()),
         dangling::run(handle.server(), cancel.clone()),
@@ -111,7 +110,7 @@ fn exists((status, answer): (u16, Value)) -> Result<(), String> {
 /// network that is to go, and the cluster works without it.
 fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
     if *key == SERVICES && answer.0 == 422 {
-        tracing::warn!(message = %answer.1["message"], "a Service of the cluster's own is missing: create it with another address");
+        tracing::warn!(message = %answer.1["message"], "cannot create a system Service: create it with another address");
         return Ok(());
     }
     exists(answer)

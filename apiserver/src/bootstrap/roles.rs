@@ -1,4 +1,4 @@
-//! The default roles and who has them: a table of v1.36's, and Kontiki's own few.
+//! The default roles and bindings: a table of those in Kubernetes v1.36, plus a few of Kontiki's own.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings>
 
 use kontiki_api::{

@@ -1,4 +1,4 @@
-//! The objects of a kind, decoded once for each change of them: kinds of which there are few, and at which every write looks.
+//! Caches the decoded objects of a kind until one changes. Meant for kinds that have few objects and that every write reads.
 
 use std::sync::Arc;
 

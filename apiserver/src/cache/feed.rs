@@ -1,4 +1,4 @@
-//! The one watch that feeds every cache.
+//! The single store watch that feeds every resource cache.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    news::{Followers, News},
+    notifications::{ChangeReceiver, Subscribers},
     object::decode_object,
-    pages,
+    pagination,
     resource::{ResourceCache, Update},
 };
 use crate::{custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys};
@@ -32,7 +32,7 @@ pub struct Caches {
     built_in: ahash::HashMap<String, Arc<ResourceCache>>,
     definitions: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
-    followers: Followers,
+    followers: Subscribers,
     encryption: Encryption,
     /// The custom resources; each has a cache too.
     pub custom: CustomResources,
@@ -59,7 +59,7 @@ impl Caches {
 
     /// Tells of changes of some built-in kinds.
     #[must_use]
-    pub fn news_of(&self, kinds: &[ResourceKey]) -> News {
+    pub fn news_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
         self.followers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 
@@ -135,7 +135,7 @@ impl Caches {
         match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
             Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
             Err(why) => {
-                tracing::error!(key, why, "a stored object cannot be read");
+                tracing::error!(key, error = why, "cannot read a stored object");
                 Some((cache, Update::Unreadable(key, why)))
             }
         }
@@ -177,7 +177,7 @@ impl Caches {
                 match decode_object(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision) {
                     Ok(object) => objects.push(object),
                     Err(why) => {
-                        tracing::error!(key, why, "a stored object cannot be read");
+                        tracing::error!(key, error = why, "cannot read a stored object");
                         unreadable.insert(key.into(), why);
                     }
                 }
@@ -231,7 +231,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         built_in,
         definitions,
         revision: watch::channel(0).0,
-        followers: Followers::default(),
+        followers: Subscribers::default(),
         encryption,
         custom,
     });
@@ -243,7 +243,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
                 result = follow(&*kv, &feed) => result,
             };
             if let Err(error) = result {
-                tracing::debug!(%error, "the watch cache begins anew");
+                tracing::debug!(%error, "restarting the watch cache");
             }
             tokio::time::sleep(RETRY).await;
         }
@@ -269,7 +269,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     let mut encryption = caches.encryption.changes();
     // What the configuration was when the caches were filled is not known; it costs nothing where all could be read.
     caches.look_again(kv).await?;
-    let mut sweep = tokio::time::interval(pages::KEPT / 2);
+    let mut sweep = tokio::time::interval(pagination::KEPT / 2);
     sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let response = tokio::select! {

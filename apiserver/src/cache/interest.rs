@@ -1,7 +1,7 @@
-//! Which watchers want to hear of which object: a write touches those and no others.
+//! Indexes watchers by the objects that they watch, so that a write touches only the watchers it concerns.
 //!
-//! In: what each watcher watches, and every event of one resource. Out: in each interested watcher's queue, the event's
-//! position in the window. A queue holds positions, never objects, and no more of them than the window has events.
+//! In: each watcher's scope, and every event of one resource. Out: the event's position in the window, pushed to the queue of
+//! each interested watcher. A queue holds positions, never objects, and no more of them than the window has events.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -1,7 +1,7 @@
-//! The keys of objects by their labels, so that a selector passes over what it does not want without a look at it.
+//! Indexes object keys by label, so that a selector can skip non-matching objects without reading them.
 //!
-//! Objects are gone through in the order of their keys, which costs least where most are wanted. After a few that lack a label, the index
-//! says where the next one with it lies. With several labels each says so in turn (a leapfrog join), so that the rarest sets the pace.
+//! Objects are scanned in key order, which is cheapest when most of them match. After a few that lack a label, the scan seeks to
+//! the next key that has it. With several labels it seeks for each in turn (a leapfrog join), so the rarest determines the cost.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},

@@ -1,29 +1,29 @@
-//! The watch cache: every object in memory, as the bytes that clients get, fresh from the store.
+//! The watch cache: every object in memory, as the bytes that clients receive, kept current from the store.
 //!
-//! In: one watch on all of the store's keys. Out: consistent snapshots of each resource and, for
-//! watchers, a window of its recent events. A watcher has a queue of positions in the window, filled by an index of who
-//! watches what: a write costs what its watchers cost, a slow watcher a few bytes an event, and once it has fallen out of
-//! the window it reads the store's history.
+//! In: one watch on all keys of the store. Out: consistent snapshots of each resource and, for watchers, a window of its recent
+//! events. Each watcher has a queue of positions in the window, filled through an index of watchers. The cost of a write thus
+//! depends only on its own watchers, and a slow watcher costs a few bytes per event. A watcher that falls out of the window
+//! reads the store's history.
 //!
 //! Invariant: an event is in the window if and only if the snapshot contains its effect, and
-//! [`Caches::revision`] is announced after both.
+//! [`Caches::revision`] is published after both.
 
 mod decoded;
 mod feed;
 mod interest;
 mod labels;
-mod news;
+mod notifications;
 mod object;
-mod pages;
+mod pagination;
 mod resource;
 mod snapshot;
 mod versions;
 
 pub use feed::{Caches, start};
 pub use interest::Interest;
-pub use news::News;
+pub use notifications::ChangeReceiver;
 pub use object::{CachedObject, decode_object};
-pub use pages::Rest;
+pub use pagination::Remainder;
 pub use resource::{Change, Event, ResourceCache, Subscription, Window, WindowError};
 pub use snapshot::Snapshot;
 pub use versions::Versions;

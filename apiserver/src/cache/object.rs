@@ -1,4 +1,4 @@
-//! One object as the cache holds it: the bytes that clients get, and what selectors look at.
+//! A cached object: the bytes that clients receive, and the fields that selectors match.
 
 use std::sync::{
     Arc, OnceLock,

@@ -1,4 +1,4 @@
-//! One resource: its objects in order of their keys, and a window of its recent events.
+//! The cache of one resource: its objects in key order, and a window of its recent events.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +16,7 @@ use super::{
     decoded::Decoded,
     interest::{Interest, Interests, Queue},
     object::CachedObject,
-    pages::{Pages, Rest},
+    pagination::{Pages, Remainder},
     snapshot::Snapshot,
 };
 
@@ -371,13 +371,13 @@ impl ResourceCache {
     }
 
     /// Keeps a snapshot for a while, because a list in pages will come back to it; and how much of it is left, if that was counted.
-    pub fn keep(&self, revision: i64, snapshot: &Snapshot, counted: Option<(Rest, usize)>) {
+    pub fn keep(&self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>) {
         self.pages.lock().keep(revision, snapshot, counted, Instant::now());
     }
 
     /// How many objects are left of a list in pages, if the page before has said so.
     #[must_use]
-    pub fn counted(&self, revision: i64, rest: &Rest) -> Option<usize> {
+    pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
         self.pages.lock().counted(revision, rest)
     }
 

@@ -1,4 +1,4 @@
-//! The objects of one resource at one moment, found by key, namespace, node and label without a look at the others.
+//! A point-in-time snapshot of one resource's objects, indexed by key, namespace, node and label.
 
 use std::{ops::Bound, sync::Arc};
 

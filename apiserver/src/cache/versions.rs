@@ -1,8 +1,8 @@
-//! A custom object in the versions that are made of it, by a conversion webhook or by the schema alone.
+//! Caches a custom object's conversions to other versions, made by a conversion webhook or by the schema alone.
 //!
-//! In: a version, and the question that makes it. Out: the object in that version. What was answered is kept as long as the object
-//! and the definition's versions are, so that lists and watches ask once for each change, and need no webhook for what did not change.
-//! Who asks meanwhile waits for the same answer; a failure is kept for nobody.
+//! In: a version, and the future that converts to it. Out: the object in that version. A result is cached as long as the object
+//! and the CRD's versions are unchanged, so lists and watches convert once per change and need no webhook for unchanged objects.
+//! Concurrent callers share one conversion; failures are not cached.
 
 use std::sync::{Arc, Weak};
 
@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use super::CachedObject;
 
 /// What becomes of an object.
-pub type Answer = Result<Arc<CachedObject>, Status>;
+pub type ConversionResult = Result<Arc<CachedObject>, Status>;
 /// What is on its way to a webhook.
-pub type Question = BoxFuture<'static, Answer>;
+pub type Conversion = BoxFuture<'static, ConversionResult>;
 
 /// Versions of one object, as many as are served at most.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct Known {
 #[derive(Debug)]
 enum State {
     /// The question is under way as long as somebody waits for it.
-    Asked(WeakShared<Question>),
+    Asked(WeakShared<Conversion>),
     Answered(Arc<CachedObject>),
 }
 
@@ -72,7 +72,7 @@ impl Versions {
     }
 
     /// The object in a version; what nobody knows or has asked yet is asked.
-    pub async fn get_or_ask(&self, served: &Served, ask: impl FnOnce() -> Question) -> Answer {
+    pub async fn get_or_convert(&self, served: &Served, ask: impl FnOnce() -> Conversion) -> ConversionResult {
         let question = {
             let mut known = self.0.lock();
             let under_way = match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
@@ -81,7 +81,7 @@ impl Versions {
                 None => None,
             };
             under_way.unwrap_or_else(|| {
-                let question: Shared<Question> = ask().shared();
+                let question: Shared<Conversion> = ask().shared();
                 if let Some(asked) = question.downgrade() {
                     set(&mut known, served, State::Asked(asked));
                 }

@@ -1,7 +1,7 @@
-//! What a definition goes through: its names are accepted, it is established, and when it goes its objects go first.
+//! The CRD lifecycle controller: accepts names, establishes the CRD, and deletes its objects before the CRD itself.
 //!
-//! Every server does this; a change that another has made already changes nothing. In: the definitions as the cache has
-//! them, again whenever they or the objects of one that is going have changed. Out: conditions, deletions.
+//! Every server runs it; repeating another server's change is a no-op. In: the cached CRDs, resynced whenever they or the
+//! objects of a terminating CRD change. Out: conditions and deletions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -147,7 +147,7 @@ async fn pass(handle: &Handle, resource: &'static Resource, definitions: &[Value
             Ok(finished) => done &= finished,
             Err(status) if status.code == 404 => {}
             Err(status) => {
-                tracing::debug!(definition = meta::name(definition), %status, "a definition waits");
+                tracing::debug!(crd = meta::name(definition), %status, "cannot sync the CRD; retrying");
                 done = false;
             }
         }

@@ -1,7 +1,7 @@
-//! Between the versions of a custom resource.
+//! Conversion between the versions of a custom resource.
 //!
-//! In: an object in one version, the version that is wanted. Out: the object in that version, pruned by its schema. Without a
-//! webhook only the name of the version changes.
+//! In: an object in one version, and the target version. Out: the object in that version, pruned by its schema. Without a
+//! webhook, only `apiVersion` changes.
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/>
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
@@ -48,7 +48,7 @@ fn needs_webhook(served: &Served, object: &CachedObject) -> bool {
 }
 
 fn only(shown: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
-    shown.into_iter().next().ok_or_else(|| Status::internal_error("an object vanished on its way"))
+    shown.into_iter().next().ok_or_else(|| Status::internal_error("conversion returned no object"))
 }
 
 impl Storage {
@@ -97,7 +97,7 @@ impl Storage {
             let (storage, served, object) = (self.clone(), served.clone(), Arc::clone(&object));
             async move { only(storage.serve_cached(&served, vec![object]).await?) }.boxed()
         };
-        object.versions().get_or_ask(&served, ask).await
+        object.versions().get_or_convert(&served, ask).await
     }
 
     /// A cached object as a resource serves it. A webhook is asked each time: whoever reads one object in its newest state sees what

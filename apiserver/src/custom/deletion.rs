@@ -1,7 +1,7 @@
-//! The objects of a definition that is going.
+//! Deletes the objects of a terminating CRD.
 //!
-//! In: the definition. Out: whether its objects are gone. They are deleted where they lie, whatever version each has and
-//! whether that is served: nobody is asked to admit or to convert, for the webhooks' owner often goes together with the definition.
+//! In: the CRD. Out: whether its objects are gone. They are deleted directly in storage, whatever their version and whether or
+//! not it is served. Admission and conversion are skipped, because the webhooks' owner is often deleted together with the CRD.
 
 use futures::future::try_join_all;
 use kontiki_api::{object::meta, registry::Resource, status::Status};

@@ -1,9 +1,9 @@
-//! Custom resources as this server serves them now.
+//! Serving of custom resources.
 //!
-//! In: the CustomResourceDefinitions in the cache. Out: a [`Table`] that the request path looks resources up in, caches
-//! for their objects, conversions between versions, and the definitions' own conditions. The table follows the cache
-//! event by event: whoever has seen a definition's revision announced finds its resources.
-//! Invariant: whatever resource is in the table has a cache for its objects.
+//! In: the CustomResourceDefinitions (CRDs) in the cache. Out: a [`Table`] in which the request path looks up resources, caches
+//! for their objects, conversions between versions, and the CRDs' conditions. The table is updated with each cache event: once
+//! a CRD's revision has been published, its resources can be found.
+//! Invariant: every resource in the table has a cache for its objects.
 
 pub mod controller;
 pub mod convert;

@@ -1,4 +1,4 @@
-//! What a conversion webhook is asked, and what may be believed of its answer. Pure.
+//! Builds ConversionReview requests and validates the conversion webhook's responses. Pure.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/#webhook-request-and-response>
 

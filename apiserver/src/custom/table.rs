@@ -1,4 +1,4 @@
-//! Which custom resources are served.
+//! The table of custom resources that are currently served.
 
 use std::{
     collections::{BTreeMap, HashMap},

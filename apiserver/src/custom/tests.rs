@@ -1,4 +1,4 @@
-//! A definition's whole life, through the handlers of a server over a store in memory.
+//! Tests of the whole CRD lifecycle, through the handlers of an API server with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;

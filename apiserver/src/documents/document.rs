@@ -1,4 +1,4 @@
-//! A document with an ETag, and the answer with it: 304 to a client that has it.
+//! A cached document with an ETag, and its response: 304 if the client already has it.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};

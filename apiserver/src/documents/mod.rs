@@ -1,8 +1,8 @@
-//! Documents about the API itself, discovery and OpenAPI: each is made once for what it is made of, and kept compressed.
+//! Cache of discovery and OpenAPI documents: each is built once per state of its inputs and stored compressed.
 //!
-//! In: what is served now, and how a document is made of it. Out: the document. kubectl and Helm read several before they do
-//! anything, and with a thousand definitions making them takes seconds: that happens on threads that answer no requests.
-//! Invariant: nobody gets a document of something older than what was served when he asked.
+//! In: the APIs currently served, and a function that builds the document. Out: the document. kubectl and Helm read several
+//! before doing anything else. With a thousand CRDs building them takes seconds, so it runs on threads that serve no requests.
+//! Invariant: a client never receives a document older than the APIs that were served when it sent the request.
 
 mod document;
 #[cfg(test)]
@@ -131,7 +131,7 @@ impl Documents {
             let document = slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery())));
             drop(made.send(Arc::clone(document)));
         };
-        let failed = |why: &dyn Display| Status::internal_error(format!("the document was not made: {why}"));
+        let failed = |why: &dyn Display| Status::internal_error(format!("cannot build the document: {why}"));
         // A thread of its own: the memory that it has needed goes back when it ends, and one of a pool would keep it.
         std::thread::Builder::new().name("document".into()).spawn(work).map_err(|error| failed(&error))?;
         document.await.map_err(|error| failed(&error))

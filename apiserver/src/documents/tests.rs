@@ -1,4 +1,4 @@
-//! Documents are made once, and are never older than what is served.
+//! Tests that documents are built once and are never older than the served APIs.
 #![allow(clippy::unwrap_used)]
 
 use std::io::Read;

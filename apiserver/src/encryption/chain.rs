@@ -1,7 +1,7 @@
-//! Providers in their order: the first writes, whichever knows a value's prefix reads.
+//! The ordered list of providers: the first one writes, and the one that matches a value's prefix reads.
 //!
-//! A value that another than the first has read is stale: the next write of its object replaces it, also where nothing
-//! in the object has changed.
+//! A value read by any provider but the first is stale: the next write of its object rewrites it, even if the object is
+//! unchanged.
 
 use std::{sync::Arc, time::Instant};
 

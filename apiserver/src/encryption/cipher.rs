@@ -1,6 +1,6 @@
-//! The ciphers of encryption at rest: bytes in, bytes with their nonce before them out, as Kubernetes lays them out.
+//! The ciphers for encryption at rest. The output is the nonce followed by the ciphertext, in Kubernetes' format.
 //!
-//! What goes wrong is told in the words that a user of Kubernetes finds when searching for them.
+//! Errors use Kubernetes' messages, so that users can search for them.
 
 use aes::{Aes128, Aes192, Aes256};
 use aes_gcm::{
@@ -137,7 +137,7 @@ impl Cipher for Secretbox {
     fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
         let nonce: [u8; SECRETBOX_NONCE] = rand::random();
         let mut text = plain.to_vec();
-        self.0.encrypt_in_place(&nonce.into(), b"", &mut text).map_err(|_| "the data cannot be sealed")?;
+        self.0.encrypt_in_place(&nonce.into(), b"", &mut text).map_err(|_| "cannot encrypt the data")?;
         Ok([&nonce[..], &text].concat())
     }
 

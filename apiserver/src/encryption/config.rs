@@ -1,6 +1,6 @@
-//! The file: an EncryptionConfiguration of `apiserver.config.k8s.io/v1`, checked by Kubernetes' rules.
+//! Parses and validates an EncryptionConfiguration (`apiserver.config.k8s.io/v1`) by Kubernetes' rules.
 //!
-//! In: bytes. Out: which providers store which resources, or every mistake at once. A secret is in no message.
+//! In: bytes. Out: the providers for each resource, or all validation errors at once. No error message contains a secret.
 //! <https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/>
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the file says of a key management service, checked by Kubernetes' rules.
+//! The `kms` provider entry of an EncryptionConfiguration, validated by Kubernetes' rules.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     }
     match kms.api_version.as_str() {
         "v2" => {}
-        "v1" => invalid("apiVersion", "v1", "KMSv1 is deprecated and not served here. Use KMSv2 instead.".to_owned()),
+        "v1" => invalid("apiVersion", "v1", "KMSv1 is deprecated and not supported. Use KMSv2 instead.".to_owned()),
         // Kubernetes says the word twice.
         other => {
             invalid(

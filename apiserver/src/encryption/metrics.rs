@@ -1,4 +1,4 @@
-//! What is counted of encryption at rest, under kube-apiserver's names.
+//! Encryption-at-rest metrics, under kube-apiserver's names.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_storage_transformation_{name}");
         registry.register(name("operations"), "Values encrypted and decrypted", self.operations.clone());
-        registry.register(name("duration_seconds"), "Time that it took", self.seconds.clone());
+        registry.register(name("duration_seconds"), "Encryption and decryption latency", self.seconds.clone());
         self.reloads.register("apiserver_encryption_config_controller", registry);
         self.kms.register(registry);
     }

@@ -1,10 +1,10 @@
-//! Encryption at rest: objects lie in the store as a configuration says, and nobody else in this server knows of it.
+//! Encryption at rest: objects are stored as the configuration specifies, transparently to the rest of the server.
 //!
-//! In: an EncryptionConfiguration; a resource, a key of the store and a value. Out: the value as it is stored, or as it was,
-//! in Kubernetes' own form, so that a cluster can move here and back with its keys. Start reading at [`Encryption`].
+//! In: an EncryptionConfiguration; a resource, a store key and a value. Out: the stored form of the value, or its plaintext. The
+//! format is Kubernetes', so a cluster can migrate in either direction with its keys. Start reading at [`Encryption`].
 //!
-//! Invariant: the cache holds plain objects alone, and the store no plain object of a resource whose first provider
-//! encrypts. Without a configuration a value goes through untouched and uncopied.
+//! Invariant: the cache holds only plaintext objects, and the store holds no plaintext object of a resource whose first provider
+//! encrypts. Without a configuration, values pass through unchanged and without a copy.
 
 mod chain;
 mod cipher;
@@ -93,7 +93,7 @@ impl Encryption {
         let force = Force { rules: watch::channel(Arc::default()).0, metrics: metrics.clone(), shutdown: shutdown.clone() };
         if let Err(error) = force.prime(&rules).await {
             // Plugins may start after this server; what needs them waits.
-            tracing::warn!(error, "a key management service is not well");
+            tracing::warn!(error, "KMS provider is unhealthy");
         }
         force.put(rules);
         let encryption = Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);

@@ -1,4 +1,4 @@
-//! Reads the configuration again when its file has changed. One that cannot be used leaves the one before in force.
+//! Reloads the encryption configuration when its file changes. If the new one is invalid, the previous one stays in effect.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -70,7 +70,7 @@ pub async fn run(mut reload: Reload, shutdown: CancellationToken) {
             Ok(()) => PERIOD,
             Err(error) => {
                 let path = reload.path.display();
-                tracing::error!(%path, error, "the encryption configuration cannot be used; the one before stays in force");
+                tracing::error!(%path, error, "cannot reload the encryption configuration; keeping the previous one");
                 RETRY
             }
         };

@@ -1,4 +1,4 @@
-//! Which resources an entry of the configuration names, and what it may not name.
+//! Parses and validates the resource names in an entry of the encryption configuration.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Encryption at rest as users see it: what lies in the store, what is read, how keys rotate.
+//! End-to-end tests of encryption at rest: stored values, reads and key rotation.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -304,7 +304,7 @@ fn mistakes_are_told_in_kubernetes_words_and_tell_no_secret() {
         (vec![rule(&["secrets"], &[json!({"aesgcm": {"keys": []}})])], "resources[0].providers[0].aesgcm.keys: Required value"),
         (vec![rule(&["secrets"], &[json!({"identity": {}, "aescbc": {"keys": []}})])], "more than one provider specified"),
         (vec![rule(&["secrets"], &[json!({})])], "provider does not contain any of the expected providers"),
-        (vec![rule(&["secrets"], &[kms("v1", "x", "unix:///x")])], "KMSv1 is deprecated and not served here. Use KMSv2 instead."),
+        (vec![rule(&["secrets"], &[kms("v1", "x", "unix:///x")])], "KMSv1 is deprecated and not supported. Use KMSv2 instead."),
         (vec![rule(&["secrets"], &[kms("v2", "a:b", "unix:///x")])], "invalid KMS provider name a:b, must not contain ':'"),
         (
             vec![rule(&["secrets"], &[kms("v2", "x", "http:///x")])],

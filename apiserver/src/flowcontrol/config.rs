@@ -1,4 +1,4 @@
-//! FlowSchemas and PriorityLevelConfigurations as decisions need them, and the decision which one a request falls under.
+//! Parsed FlowSchemas and PriorityLevelConfigurations, and the classification of requests by them.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! Tells in a FlowSchema's status whether the priority level exists that its requests go to.
+//! Sets a FlowSchema's `Dangling` condition, which reports whether the priority level that it references exists.
 //!
-//! Every server does this; what they find is the same, and once it is written nobody writes it again.
+//! Every server runs this. They all compute the same condition, and none rewrites it once it is written.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -58,7 +58,7 @@ async fn tell_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<Strin
             Ok(Outcome::Store(current, Guard::default()))
         };
         if let Err(status) = server.storage.change(resource, "", meta::name(schema), change).await {
-            tracing::debug!(schema = meta::name(schema), %status, "the status of a flow schema waits");
+            tracing::debug!(schema = meta::name(schema), %status, "cannot update the FlowSchema status; retrying");
             is_done &= status.code == 404;
         }
     }

@@ -1,4 +1,4 @@
-//! The FlowSchemas and PriorityLevelConfigurations that every cluster begins with, as v1.36 has them.
+//! The default FlowSchemas and PriorityLevelConfigurations of Kubernetes v1.36.
 
 use kontiki_api::resources::{FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey};
 use serde_json::{Value, json};

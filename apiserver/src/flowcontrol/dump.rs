@@ -1,4 +1,4 @@
-//! The state of the gate as people read it, at `/debug/api_priority_and_fairness/dump_priority_levels`.
+//! Human-readable dump of the priority levels, served at `/debug/api_priority_and_fairness/dump_priority_levels`.
 //!
 //! <https://kubernetes.io/docs/reference/debug-cluster/flow-control/>
 

@@ -1,4 +1,4 @@
-//! What is counted at the gate, under kube-apiserver's names.
+//! API Priority and Fairness metrics, under kube-apiserver's names.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use prometheus_client::{
 };
 
 use super::{config::Class, level::Refusal};
-use crate::metrics::UnderWay;
+use crate::metrics::InFlight;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Labels {
@@ -45,7 +45,7 @@ impl Labels {
 
 /// What a request takes while it is worked on.
 pub struct Seats {
-    _executing: UnderWay,
+    _executing: InFlight,
     taken: Gauge,
     seats: u32,
 }
@@ -95,13 +95,13 @@ impl Metrics {
             nominal: Family::default(),
         };
         let name = |name: &str| format!("apiserver_flowcontrol_{name}");
-        registry.register(name("dispatched_requests"), "Requests that were let in", metrics.dispatched.clone());
-        registry.register(name("rejected_requests"), "Requests that were refused", metrics.refused.clone());
-        registry.register(name("current_executing_requests"), "Requests that are worked on", metrics.executing.clone());
-        registry.register(name("current_executing_seats"), "Seats that they take", metrics.seats.clone());
-        registry.register(name("current_inqueue_requests"), "Requests that wait", metrics.waiting.clone());
-        registry.register(name("request_wait_duration_seconds"), "Time in queues", metrics.waits.clone());
-        registry.register(name("nominal_limit_seats"), "Seats of a level's own", metrics.nominal.clone());
+        registry.register(name("dispatched_requests"), "Requests dispatched for execution", metrics.dispatched.clone());
+        registry.register(name("rejected_requests"), "Requests rejected", metrics.refused.clone());
+        registry.register(name("current_executing_requests"), "Requests currently executing", metrics.executing.clone());
+        registry.register(name("current_executing_seats"), "Seats occupied by executing requests", metrics.seats.clone());
+        registry.register(name("current_inqueue_requests"), "Requests currently queued", metrics.waiting.clone());
+        registry.register(name("request_wait_duration_seconds"), "Time that requests spend queued", metrics.waits.clone());
+        registry.register(name("nominal_limit_seats"), "Nominal number of seats of a priority level", metrics.nominal.clone());
         metrics
     }
 
@@ -110,15 +110,15 @@ impl Metrics {
     }
 
     /// A request waits as long as the answer is held.
-    pub fn waits(&self, class: &Class) -> UnderWay {
-        UnderWay::begin(&self.waiting.get_or_create(&Labels::of(class)))
+    pub fn waits(&self, class: &Class) -> InFlight {
+        InFlight::begin(&self.waiting.get_or_create(&Labels::of(class)))
     }
 
     /// A request is worked on as long as the answer is held.
     pub fn dispatched(&self, class: &Class, seats: u32, waited: Duration) -> Seats {
         let flow = Labels::of(class);
         self.dispatched.get_or_create(&flow).inc();
-        let executing = UnderWay::begin(&self.executing.get_or_create(&flow));
+        let executing = InFlight::begin(&self.executing.get_or_create(&flow));
         let taken = self.seats.get_or_create(&flow).clone();
         taken.inc_by(seats.into());
         self.waits.get_or_create(&WaitLabels { execute: true, flow }).observe(waited.as_secs_f64());

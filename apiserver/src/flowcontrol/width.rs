@@ -1,4 +1,4 @@
-//! How many seats a request takes: a list takes more, by the number of objects that it looks at.
+//! Work estimation: the number of seats that a request occupies. For a list it grows with the number of objects scanned.
 
 use kontiki_api::registry;
 

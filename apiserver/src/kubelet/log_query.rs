@@ -1,4 +1,4 @@
-//! What of a log somebody wants: judged here, where the client gets a Status, and told to the kubelet.
+//! Pod log options: validated here, so that the client gets a Status on error, and then passed to the kubelet.
 
 use kontiki_api::{decode::read_time, field::FieldError, status::Status};
 

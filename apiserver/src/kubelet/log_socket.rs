@@ -1,4 +1,4 @@
-//! A log over WebSocket, for clients that cannot read a body as it comes: browsers, and the conformance suite.
+//! Pod logs over WebSocket, for clients that cannot read a streamed body: browsers and the conformance suite.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -50,7 +50,7 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     call.go_on(async move {
         let connection = match upgrade.await {
             Ok(connection) => TokioIo::new(connection),
-            Err(error) => return tracing::debug!(%error, "a log was not taken over"),
+            Err(error) => return tracing::debug!(%error, "cannot upgrade the log connection"),
         };
         let socket = crate::response::socket::open(connection).await;
         let (mut sink, mut source) = socket.split();

@@ -1,8 +1,8 @@
-//! The way to the nodes: logs, commands and forwarded ports come from the kubelet's API.
+//! The kubelet client: logs, exec, attach and port forwarding are served by the kubelet's API.
 //!
-//! In: requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward`. Out: what the kubelet of the pod's
-//! node answers, as it comes; a connection that is taken over is joined to the kubelet's, byte by byte, and whoever
-//! asked for a log over WebSocket gets it in messages ([`log_socket`]).
+//! In: requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward`. Out: the streamed response of the kubelet on
+//! the pod's node. An upgraded connection is relayed byte for byte to the kubelet; a log requested over WebSocket is sent as
+//! messages ([`log_socket`]).
 
 mod log_query;
 mod log_socket;
@@ -171,7 +171,7 @@ fn container(pod: &Value, asked: &str) -> Result<String, Status> {
 
 fn client(server: &ApiServer) -> Result<&KubeletClient, Status> {
     let client = server.options.kubelet.as_deref();
-    client.ok_or_else(|| Status::service_unavailable("this server has no way to the nodes"))
+    client.ok_or_else(|| Status::service_unavailable("this server has no kubelet client configured"))
 }
 
 fn request(
@@ -331,7 +331,7 @@ async fn join(
                 // Either side may end the session as it likes.
                 let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
             }
-            Err(error) => tracing::debug!(%error, "a session did not come about"),
+            Err(error) => tracing::debug!(%error, "cannot upgrade the streaming connection"),
         }
     });
     let mut answer = Response::new(crate::response::full(Bytes::new()));

@@ -1,4 +1,4 @@
-//! How long admission takes: each plugin, each phase, each webhook and policy.
+//! Admission latency metrics, per plugin, phase, webhook and policy.
 
 use std::{
     array,
@@ -67,12 +67,12 @@ static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> = LazyLock::new
 /// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_admission_{name}_admission_duration_seconds");
-    registry.register(name("step"), "Time that a phase of admission takes", STEPS.clone());
-    registry.register(name("controller"), "Time that a plugin of admission takes", PLUGINS.clone());
-    registry.register(name("webhook"), "Time until a webhook has answered", WEBHOOKS.clone());
+    registry.register(name("step"), "Latency of an admission phase", STEPS.clone());
+    registry.register(name("controller"), "Latency of an admission plugin", PLUGINS.clone());
+    registry.register(name("webhook"), "Latency of an admission webhook", WEBHOOKS.clone());
     let name = |name: &str| format!("apiserver_validating_admission_policy_{name}");
-    registry.register(name("check"), "Evaluations of policies by what came of them", POLICIES.clone());
-    registry.register(name("check_duration_seconds"), "Time that an evaluation takes", POLICY_SECONDS.clone());
+    registry.register(name("check"), "Admission policy evaluations, by result", POLICIES.clone());
+    registry.register(name("check_duration_seconds"), "Admission policy evaluation latency", POLICY_SECONDS.clone());
 }
 
 /// What one plugin takes, or a phase as a whole; each series is looked up once.

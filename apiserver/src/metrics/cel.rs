@@ -1,7 +1,7 @@
-//! How long rules in CEL take that definitions of custom resources have.
+//! Latency metrics for the CEL validation rules of CRDs.
 //!
-//! Who compiles and evaluates them is pure and has no clock: what is timed is reading the schema when it is first needed, and all that
-//! it says of an object.
+//! The code that compiles and evaluates the rules is pure and has no clock. The metrics therefore time the loading of the schema
+//! on first use, and the whole validation of an object.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -15,8 +15,8 @@ static EVALUATION: LazyLock<Histogram> = LazyLock::new(usual);
 /// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_cel_{name}_duration_seconds");
-    registry.register(name("compilation"), "Time that a definition with rules takes to be read", COMPILATION.clone());
-    registry.register(name("evaluation"), "Time that an object takes to be checked that has rules", EVALUATION.clone());
+    registry.register(name("compilation"), "Time to compile a CRD schema that has CEL rules", COMPILATION.clone());
+    registry.register(name("evaluation"), "Time to validate an object whose CRD has CEL rules", EVALUATION.clone());
 }
 
 /// Checks an object by its strategy, which evaluates its rules.

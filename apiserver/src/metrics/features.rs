@@ -1,4 +1,4 @@
-//! Feature gates of v1.36 that decide what this server does, and how it has them: nobody can open or close one here.
+//! Reports the Kubernetes v1.36 feature gates that affect this server. Their values are fixed and cannot be configured.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -31,5 +31,5 @@ pub fn register(registry: &mut Registry) {
     for (name, stage, is_open) in GATES {
         gates.get_or_create(&Labels { name, stage }).set(is_open.into());
     }
-    registry.register("kubernetes_feature_enabled", "Whether what a feature gate stands for is there", gates);
+    registry.register("kubernetes_feature_enabled", "Whether a feature gate is enabled", gates);
 }

@@ -1,4 +1,4 @@
-//! What is counted and timed here, under kube-apiserver's names, so that existing dashboards and alerts read it.
+//! API server metrics, under kube-apiserver's names so that existing dashboards and alerts work.
 //! <https://kubernetes.io/docs/reference/instrumentation/metrics/>
 
 pub(crate) mod admission;
@@ -15,16 +15,16 @@ pub use requests::Requests;
 use prometheus_client::metrics::gauge::Gauge;
 
 /// Something that is under way as long as this is held.
-pub(crate) struct UnderWay(Gauge);
+pub(crate) struct InFlight(Gauge);
 
-impl UnderWay {
+impl InFlight {
     pub(crate) fn begin(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.dec();
     }

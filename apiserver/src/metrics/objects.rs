@@ -1,4 +1,4 @@
-//! Objects that are stored, told from the caches whenever somebody asks.
+//! Metrics of stored objects, computed from the caches at scrape time.
 
 use std::{
     fmt::{self, Error},
@@ -41,13 +41,13 @@ impl Collector for Objects {
             ConstGauge::new(count(cache.snapshot().len())).encode(counts.encode_family(&labels)?)?;
         }
         let name = "apiserver_storage_events_received";
-        let mut events = encoder.encode_descriptor(name, "Changes heard of from the store", None, MetricType::Counter)?;
+        let mut events = encoder.encode_descriptor(name, "Events received from the store", None, MetricType::Counter)?;
         for cache in &caches {
             let key = &cache.resource.key;
             let labels = [("group", key.group), ("resource", key.plural)];
             ConstCounter::new(cache.heard()).encode(events.encode_family(&labels)?)?;
         }
-        let help = "1 where an APIService's server is not available";
+        let help = "1 if an APIService is unavailable";
         let mut unavailable = encoder.encode_descriptor("aggregator_unavailable_apiservice", help, None, MetricType::Gauge)?;
         if let Some(services) = registry::of(&API_SERVICES).and_then(|resource| self.0.of(resource)) {
             for service in services.snapshot().values() {
@@ -57,7 +57,7 @@ impl Collector for Objects {
         }
         let labels =
             [("compiler", "rustc"), ("git_version", version::GIT_VERSION), ("major", version::MAJOR), ("minor", version::MINOR)];
-        let help = "1, with the version that is served";
+        let help = "Constant 1, labelled with the server's version";
         let mut build = encoder.encode_descriptor("kubernetes_build_info", help, None, MetricType::Gauge)?;
         ConstGauge::new(1_i64).encode(build.encode_family(&labels)?)
     }

@@ -1,5 +1,5 @@
-//! What pods ask for and may use, as kube-scheduler tells it on `/metrics/resources`: beside what they really use it says how
-//! much of a cluster is set aside for nothing.
+//! Pod resource requests and limits, as kube-scheduler reports them on `/metrics/resources`. Compared with actual usage, they
+//! show how much of a cluster is reserved but idle.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/system-metrics/#kube-scheduler-metrics>
 
 use std::{
@@ -47,8 +47,8 @@ impl Collector for Pods {
         let pods: Vec<Value> = cache.snapshot().values().map(|object| object.encoded.value()).filter(counts).collect();
         type Total = fn(&Value) -> Amounts;
         let totals: [(&str, &str, Total); 2] = [
-            ("kube_pod_resource_request", "What a pod asks for", pod_requests),
-            ("kube_pod_resource_limit", "What a pod may use", pod_limits),
+            ("kube_pod_resource_request", "Resource requests of a pod", pod_requests),
+            ("kube_pod_resource_limit", "Resource limits of a pod", pod_limits),
         ];
         for (name, help, total) in totals {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;

@@ -1,4 +1,4 @@
-//! What is counted of a configuration file that is read again when it changes, under kube-apiserver's names.
+//! Metrics for automatic reloads of a configuration file, under kube-apiserver's names.
 
 use jiff::Timestamp;
 use prometheus_client::{
@@ -51,10 +51,10 @@ impl Reloads {
     /// Makes them part of `/metrics`; `prefix` says which file they are about.
     pub fn register(&self, prefix: &str, registry: &mut Registry) {
         let name = |name: &str| format!("{prefix}_{name}");
-        registry.register(name("automatic_reloads"), "How often the configuration was read again", self.reloads.clone());
-        let (help, when) = ("When the configuration was last read again", self.reloaded_at.clone());
+        registry.register(name("automatic_reloads"), "Automatic configuration reloads", self.reloads.clone());
+        let (help, when) = ("Time of the last automatic configuration reload", self.reloaded_at.clone());
         registry.register(name("automatic_reload_last_timestamp_seconds"), help, when);
-        registry.register(name("last_config_info"), "The configuration in force", self.configuration.clone());
+        registry.register(name("last_config_info"), "Hash of the configuration in effect", self.configuration.clone());
     }
 
     /// A configuration is in force.

@@ -1,6 +1,6 @@
-//! Requests: how many, how long, how large, how many now.
+//! Request metrics: count, latency, response size and requests in flight.
 //!
-//! The series of a request is looked up once; what it then costs is a few additions.
+//! A request's series is looked up once; after that, recording costs a few additions.
 
 use std::{
     collections::HashMap,
@@ -19,7 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::UnderWay;
+use super::InFlight;
 use crate::request::RequestInfo;
 
 /// Upper bounds in seconds, kube-apiserver's. Service levels are measured from the third on, 50 ms.
@@ -140,19 +140,19 @@ impl Requests {
             panics: Counter::default(),
             known: RwLock::default(),
         };
-        registry.register("apiserver_request", "Requests by what they ask for and what came of them", metrics.answers.clone());
-        registry.register("apiserver_request_duration_seconds", "Time until the answer begins", metrics.seconds.clone());
-        let help = "The same of requests that are no dry run";
+        registry.register("apiserver_request", "Requests by verb, resource and response code", metrics.answers.clone());
+        registry.register("apiserver_request_duration_seconds", "Time until the response starts", metrics.seconds.clone());
+        let help = "Time until the response starts, excluding dry-run requests";
         registry.register("apiserver_request_sli_duration_seconds", help, metrics.sli_seconds.clone());
-        registry.register("apiserver_response_sizes", "Bytes of answers to those who read", metrics.bytes.clone());
-        registry.register("apiserver_longrunning_requests", "Watches that are open", metrics.long_running.clone());
-        let help = "Requests that were given up so that the server can answer others";
+        registry.register("apiserver_response_sizes", "Response size of read requests, in bytes", metrics.bytes.clone());
+        registry.register("apiserver_longrunning_requests", "Open watches", metrics.long_running.clone());
+        let help = "Requests terminated to protect the server";
         registry.register("apiserver_request_terminations", help, metrics.terminations.clone());
-        let help = "Versions that were asked for and will go";
+        let help = "Deprecated API versions that have been requested";
         registry.register("apiserver_requested_deprecated_apis", help, metrics.deprecated.clone());
-        registry.register("apiserver_storage_size_bytes", "Bytes that the store takes on disk", storage);
-        registry.register("apiserver_current_inflight_requests", "Requests that are worked on now", in_flight);
-        registry.register("apiserver_request_panics", "Requests that made the server panic", metrics.panics.clone());
+        registry.register("apiserver_storage_size_bytes", "Size of the store on disk, in bytes", storage);
+        registry.register("apiserver_current_inflight_requests", "Requests currently executing", in_flight);
+        registry.register("apiserver_request_panics", "Requests that caused a panic", metrics.panics.clone());
         metrics
     }
 
@@ -208,14 +208,14 @@ impl Requests {
     }
 
     /// A request that is worked on as long as the answer is held.
-    pub(crate) fn in_flight(&self, info: &RequestInfo) -> UnderWay {
+    pub(crate) fn in_flight(&self, info: &RequestInfo) -> InFlight {
         let reads = matches!(info.verb.as_str(), "get" | "list" | "watch");
-        UnderWay::begin(if reads { &self.reading } else { &self.changing })
+        InFlight::begin(if reads { &self.reading } else { &self.changing })
     }
 
     /// A watch that is open as long as the answer is held.
-    pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> UnderWay {
-        UnderWay::begin(&self.long_running.get_or_create(&Asked::of(info, headers, true).request))
+    pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
+        InFlight::begin(&self.long_running.get_or_create(&Asked::of(info, headers, true).request))
     }
 
     /// A request was refused or given up, so that there is time for others.

@@ -1,4 +1,4 @@
-//! Requests to the store: how many, how long, how many in vain. A slow API has its reason there or here.
+//! Metrics of requests to the store: count, latency and errors. They show whether a slow API is due to the store or the server.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -25,9 +25,9 @@ static DURATIONS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histogr
 
 /// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("etcd_requests", "Requests to the store by what they do to which objects", REQUESTS.clone());
-    registry.register("etcd_request_errors", "Those that the store has not answered, or with an error", ERRORS.clone());
-    registry.register("etcd_request_duration_seconds", "Time until the store has answered", DURATIONS.clone());
+    registry.register("etcd_requests", "Store requests by operation and resource", REQUESTS.clone());
+    registry.register("etcd_request_errors", "Store requests that failed or got no response", ERRORS.clone());
+    registry.register("etcd_request_duration_seconds", "Store request latency", DURATIONS.clone());
 }
 
 /// Waits for the store's answer, and takes note of how long that was.

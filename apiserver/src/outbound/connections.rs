@@ -1,7 +1,7 @@
-//! Connections that wait for the next request: a handshake costs more than most answers.
+//! Pool of idle connections: a handshake costs more than most responses.
 //!
-//! In: a server's endpoints, a request. Out: the answer. A server may end a connection while it waits: the request then goes over a
-//! new one.
+//! In: a server's endpoints and a request. Out: the response. If the server has closed an idle connection, the request is sent on
+//! a new one.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

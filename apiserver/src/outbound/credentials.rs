@@ -1,4 +1,4 @@
-//! What this server shows to webhooks that want to know who calls: the users of a kubeconfig, each under the name of a server.
+//! Client credentials for webhooks that authenticate their callers: the users of a kubeconfig, each named after a server.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#authenticate-apiservers>
 

@@ -1,7 +1,7 @@
-//! Which of several endpoints is asked: any, but last of all those that have kept silent lately.
+//! Endpoint selection: any endpoint may be used, but those that were recently unresponsive are tried last.
 //!
-//! A node that vanishes takes its pods along, and for most of a minute Services go on naming them. In: addresses, a way to connect.
-//! Out: a connection with the first of them that lets it.
+//! When a node disappears, Services keep listing its pods for most of a minute. In: addresses and a connect function.
+//! Out: a connection to the first address that accepts one.
 
 use std::{collections::HashMap, time::Duration};
 

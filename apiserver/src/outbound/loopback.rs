@@ -1,5 +1,5 @@
-//! Webhooks behind the API itself: the Service `kubernetes` leads back to this server, and by it to the aggregated server that has the
-//! path. It is asked without a connection, in this server's own name.
+//! Webhooks served through the API itself: the `kubernetes` Service resolves to this server, which forwards to the aggregated API
+//! server for the path. The call is made in process, without a connection, as this server's own user.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -36,7 +36,7 @@ impl Loopback {
         let ask = move |call: Call| {
             let server = server.upgrade();
             let answered = async move {
-                let server = server.ok_or("the server ends")?;
+                let server = server.ok_or("the server is shutting down")?;
                 let (head, body) = server.handle(call, Notes::default()).await.into_parts();
                 let body = Limited::new(body.map_err(plain), ANSWER_BYTES_MAX).collect().await;
                 let body = body.map_err(|error| error.to_string())?.to_bytes();
@@ -58,7 +58,7 @@ impl Loopback {
         for name in [header::CONTENT_TYPE, header::ACCEPT] {
             call.headers.insert(name, HeaderValue::from_static("application/json"));
         }
-        let ask = self.0.get().ok_or("the server begins")?;
+        let ask = self.0.get().ok_or("the server is still starting")?;
         let answered = tokio::time::timeout(deadline, ask(call)).await;
         answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
     }

@@ -1,8 +1,8 @@
-//! The way from this server to servers that extend it: webhooks and aggregated API servers.
+//! Outbound requests to the servers that extend this one: webhooks and aggregated API servers.
 //!
-//! In: a `clientConfig` (a URL, or a Service that is resolved from the cache) and a request. Out: the answer, or an
-//! error in the words of kube-apiserver's client. No proxy and no DNS of the cluster is needed for a Service: the server picks an
-//! endpoint of it itself.
+//! In: a `clientConfig` (a URL, or a Service that is resolved from the cache) and a request. Out: the response, or an error
+//! worded as in kube-apiserver's client. Reaching a Service needs no service proxy or cluster DNS: the server picks one of its
+//! endpoints directly.
 
 pub mod connections;
 mod credentials;
@@ -10,10 +10,10 @@ mod endpoints;
 pub mod kubeconfig;
 pub mod loopback;
 mod proxy;
-pub mod remembered;
 mod reread;
 mod resolve;
 pub mod tls;
+pub mod ttl_cache;
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,6 +1,6 @@
-//! The way to servers outside where a network has no other: a proxy that the environment names, or a kubeconfig.
+//! Egress through a proxy, configured by the environment or by a kubeconfig, for networks without a direct route.
 //!
-//! In: a target. Out: a connection with it that the proxy makes. Services are in the cluster and reached without one.
+//! In: a target. Out: a connection to it through the proxy. Services are inside the cluster and are reached directly.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#proxy>
 
 use std::{
@@ -30,7 +30,7 @@ use tower::Service;
 use super::{Target, broken_off, dial, greet, tls};
 
 /// A way to a server: directly, or through a proxy that is spoken to under TLS.
-pub(super) type Way = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// What the environment said when somebody was asked first.
 static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(|| {
@@ -58,7 +58,7 @@ fn uri(target: &Target) -> Option<Uri> {
 }
 
 /// A connection with a target that a proxy makes. Who vouches for the target vouches for the proxy too.
-pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<ClientConfig>) -> Result<Way, String> {
+pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<ClientConfig>) -> Result<Route, String> {
     let (uri, failed) = (proxy.uri(), |error: String| format!("proxyconnect tcp: {error}"));
     let host = uri.host().unwrap_or_default();
     let address = |port: u16| format!("{host}:{}", uri.port_u16().unwrap_or(port));
@@ -111,7 +111,7 @@ where
     }
     let stream = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
     // The server says nothing before it is spoken to, so that nothing of it was read.
-    let stream = stream.downcast::<TokioIo<S>>().map_err(|_| "the proxy's connection is another one".to_owned())?;
+    let stream = stream.downcast::<TokioIo<S>>().map_err(|_| "the proxy tunnel has an unexpected stream type".to_owned())?;
     Ok(stream.io.into_inner())
 }
 

@@ -1,4 +1,4 @@
-//! What files say, read again every minute: whoever renews a token or a certificate starts no server again.
+//! A value that is reloaded from files every minute, so that renewing a token or a certificate needs no restart.
 
 use std::{
     fmt,
@@ -36,7 +36,7 @@ impl<T> Reread<T> {
             last.0 = now;
             match (self.0.read)() {
                 Ok(read) => last.1 = Arc::new(read),
-                Err(error) => tracing::warn!(error, "credentials cannot be read again; those before stay in use"),
+                Err(error) => tracing::warn!(error, "cannot reload the credentials; keeping the previous ones"),
             }
         }
         Arc::clone(&last.1)
@@ -51,7 +51,7 @@ impl<T> Clone for Reread<T> {
 
 impl<T> fmt::Debug for Reread<T> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("what files say")
+        formatter.write_str("<loaded from files>")
     }
 }
 

@@ -1,4 +1,4 @@
-//! From the name of a Service to addresses that serve it.
+//! Resolves a Service name to the addresses of its endpoints.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! TLS towards servers that extend this one, and towards those that nobody vouches for.
+//! TLS client configuration for extension servers, and for servers whose certificates are not verified.
 
 use std::sync::{Arc, LazyLock};
 

@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::{pass::Outgoing, target::Target};
+use super::{passthrough::Outgoing, target::Target};
 use crate::{
     outbound::tls::{self, Trust},
     server::prepare,

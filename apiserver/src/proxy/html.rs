@@ -1,7 +1,7 @@
-//! Finds the links in a page of HTML. Pure.
+//! Finds the links in an HTML page. Pure.
 //!
-//! A small scanner, not a parser: it knows tags, their attributes and comments, and leaves every byte that is not
-//! the value of a link as it is.
+//! A small scanner, not a parser: it recognizes tags, attributes and comments, and leaves every byte outside a link's value
+//! unchanged.
 
 /// Attributes that hold a link, by tag.
 const LINKS: [(&str, &[&str]); 24] = [

@@ -1,13 +1,13 @@
-//! The `proxy` subresources: requests to pods, services and nodes that travel through the API server.
+//! The `proxy` subresources: requests to pods, Services and nodes that are proxied through the API server.
 //!
-//! In: a request below `.../proxy`. Out: what the pod, an endpoint of the service, or the node answers. Bodies
-//! stream in both directions; an upgraded connection is joined byte by byte.
-//! Only addresses that the API's own objects name are reached: a path cannot lead the server elsewhere.
+//! In: a request below `.../proxy`. Out: the response of the pod, a Service endpoint or the node. Bodies stream in both
+//! directions; an upgraded connection is relayed byte for byte.
+//! Only addresses taken from API objects are dialled: a request path cannot direct the server anywhere else.
 //! <https://kubernetes.io/docs/tasks/access-application-cluster/access-cluster-services/>
 
 mod connect;
 mod html;
-pub(crate) mod pass;
+pub(crate) mod passthrough;
 mod rewrite;
 mod target;
 
@@ -69,19 +69,19 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Res
         _ => return Err(Status::no_such_path()),
     };
     let path = rewrite::split(&info.path).ok_or_else(Status::no_such_path)?;
-    let upgrade = call.upgrade.lock().take().filter(|_| pass::is_upgrade(&call.headers));
+    let upgrade = call.upgrade.lock().take().filter(|_| passthrough::is_upgrade(&call.headers));
     if upgrade.is_none() && path.rest.is_empty() && matches!(info.method, Method::GET | Method::HEAD) {
         return redirect(&info.path, &info.raw_query);
     }
     let page = Page::new(call, path.prefix, &target);
-    let mut request = pass::outgoing(call, path.rest, upgrade.is_some())?;
+    let mut request = passthrough::outgoing(call, path.rest, upgrade.is_some())?;
     if upgrade.is_none() {
         page.announce(request.headers_mut(), path.rest);
     }
     let unreachable = |error: String| Status::service_unavailable(format!("error trying to reach service: {error}"));
     let found = connect::send(server, &target, request).await.map_err(unreachable)?;
     match upgrade {
-        Some(near) if found.status() == StatusCode::SWITCHING_PROTOCOLS => Ok(pass::switch(call, near, found)),
+        Some(near) if found.status() == StatusCode::SWITCHING_PROTOCOLS => Ok(passthrough::switch(call, near, found)),
         Some(_) if found.status().as_u16() < 400 => {
             let code = found.status().as_u16();
             Err(Status::internal_error(format!("invalid upgrade response: status code {code}")))
@@ -103,7 +103,7 @@ fn redirect(path: &str, query: &str) -> Result<Response<Body>, Status> {
 /// The answer as the client gets it.
 async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Body>, Status> {
     let (mut head, body) = found.into_parts();
-    pass::clean(&mut head.headers);
+    passthrough::clean(&mut head.headers);
     for name in CROSS_ORIGIN {
         head.headers.remove(name);
     }
@@ -112,10 +112,10 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
         if let Ok(location) = HeaderValue::from_str(&page.link(location)) {
             head.headers.insert(header::LOCATION, location);
         }
-        return Ok(Response::from_parts(head, pass::body(body)));
+        return Ok(Response::from_parts(head, passthrough::body(body)));
     }
     if !is_plain_html(&head.headers) {
-        return Ok(Response::from_parts(head, pass::body(body)));
+        return Ok(Response::from_parts(head, passthrough::body(body)));
     }
     let (read, rest) = read_page(body).await.map_err(|error| Status::internal_error(error.to_string()))?;
     head.headers.remove(header::CONTENT_LENGTH);
@@ -123,7 +123,7 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
         None => response::full(Bytes::from(html::rewrite(&read, |link| page.link(link)))),
         Some(rest) => {
             let all = futures::stream::once(async { Ok(http_body::Frame::data(read)) })
-                .chain(http_body_util::BodyStream::new(pass::body(rest)));
+                .chain(http_body_util::BodyStream::new(passthrough::body(rest)));
             http_body_util::StreamBody::new(all).boxed_unsync()
         }
     };

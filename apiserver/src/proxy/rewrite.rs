@@ -1,4 +1,4 @@
-//! Links of a proxied page: those to the page's own host lead through the proxy again. Pure.
+//! Rewrites the links of a proxied page, so that those to the page's own host also go through the proxy. Pure.
 
 use http::{HeaderMap, HeaderValue, header};
 use url::Url;

@@ -1,4 +1,4 @@
-//! Where a proxied request goes: the address that the API's objects give for the name in the path.
+//! Resolves the name in a proxy path to a backend address, using API objects.
 
 use std::net::IpAddr;
 

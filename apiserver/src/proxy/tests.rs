@@ -1,4 +1,4 @@
-//! A request through a server in memory to a pod that is a socket of this test.
+//! Tests that proxy requests through an in-memory API server to a pod simulated by a local socket.
 #![allow(clippy::unwrap_used)]
 
 use http_body_util::BodyExt;
@@ -48,7 +48,7 @@ async fn a_request_travels_and_its_links_come_back_through_the_proxy() {
     let target = target::Target { host: "127.0.0.1".into(), port, tls: false, kubelet: false };
     let split = rewrite::split(&call.info.path).unwrap();
     let page = Page::new(&call, split.prefix, &target);
-    let mut request = pass::outgoing(&call, split.rest, false).unwrap();
+    let mut request = passthrough::outgoing(&call, split.rest, false).unwrap();
     page.announce(request.headers_mut(), split.rest);
     let found = connect::send(handle.server(), &target, request).await.unwrap();
     let answer = incoming(found, &page).await.unwrap();
@@ -93,7 +93,7 @@ async fn what_cannot_be_reached_is_told_in_kubernetes_words() {
 #[test]
 fn cookies_that_came_one_by_one_travel_in_one_header() {
     let call = call(Method::GET, "/api/v1/namespaces/default/pods/p/proxy/", &[("cookie", "a=1"), ("cookie", "b=2")]);
-    let request = pass::outgoing(&call, "/", false).unwrap();
+    let request = passthrough::outgoing(&call, "/", false).unwrap();
     let cookies: Vec<&str> = request.headers().get_all(header::COOKIE).iter().map(|value| value.to_str().unwrap()).collect();
     assert_eq!(cookies, ["a=1; b=2"]);
 }

@@ -1,4 +1,4 @@
-//! What the group says of itself: its place in discovery, and its OpenAPI documents.
+//! The discovery entry and OpenAPI documents of the `metrics.k8s.io` group.
 
 use std::sync::{Arc, LazyLock};
 

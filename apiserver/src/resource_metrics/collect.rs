@@ -1,7 +1,7 @@
-//! Reads the kubelets when somebody wants to know, and keeps the last two readings.
+//! Scrapes the kubelets on demand and keeps the last two readings.
 //!
-//! The first to ask waits for two readings a moment apart; later ones get the usage since the reading before. Whoever
-//! asks while a round is under way waits for it, but not for long.
+//! The first request waits for two readings a moment apart; later requests get the usage since the previous reading. A request
+//! that arrives during a scrape waits for it, with a short timeout.
 
 use std::{collections::BTreeMap, collections::HashMap, sync::Arc, time::Duration};
 
@@ -144,7 +144,7 @@ async fn round(
                 usage.insert(name.clone(), rates::between(&older, &newer));
                 known.insert(name, (Instant::now(), newer));
             }
-            Err(error) => tracing::debug!(node = name, error, "a kubelet's figures are missing"),
+            Err(error) => tracing::debug!(node = name, error, "cannot scrape the kubelet's resource metrics"),
         }
     }
     usage

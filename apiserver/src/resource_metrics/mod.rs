@@ -1,16 +1,16 @@
-//! `metrics.k8s.io`: what nodes and pods use, for `kubectl top` and autoscalers, with nothing installed.
+//! Built-in `metrics.k8s.io`: node and pod resource usage for `kubectl top` and autoscalers, without metrics-server.
 //!
-//! In: the kubelets' own counters, read when somebody asks ([`collect`]). Out: NodeMetrics and PodMetrics: rates between
-//! two readings ([`rates`]), in the API's forms ([`answer`]). A metrics server that is installed takes the group over by
-//! its APIService. Invariant: nothing is read while nobody asks, and no answer waits for a node that is silent.
+//! In: the kubelets' counters, scraped on demand ([`collect`]). Out: NodeMetrics and PodMetrics: rates between two readings
+//! ([`rates`]), in the API's formats ([`handler`]). An installed metrics-server takes over the group through its APIService.
+//! Invariant: nothing is scraped while there are no requests, and no response waits for an unresponsive node.
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/resource-metrics-pipeline/>
 
-mod answer;
 pub mod api;
 mod collect;
+mod handler;
 mod rates;
 mod readings;
 
-pub use answer::answer;
 pub use api::extension;
 pub use collect::Collector;
+pub use handler::answer;

@@ -1,4 +1,4 @@
-//! What was used between two readings. Pure.
+//! Computes resource usage between two readings. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,4 @@
-//! One reading of a kubelet's `/metrics/resource`: counters at a time. Pure.
+//! Parses one scrape of a kubelet's `/metrics/resource` into timestamped counters. Pure.
 
 use std::collections::BTreeMap;
 

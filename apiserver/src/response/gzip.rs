@@ -1,8 +1,8 @@
-//! Answers compressed as they leave. Lists that several clients get at the same time are compressed once.
+//! Streaming gzip compression of responses. A list that is sent to several clients at the same time is compressed once.
 //!
-//! Of such a list only its head differs from client to client: it says at which version it was read, and any change of any object
-//! in the cluster moves that. So the head is compressed by itself, and what follows for all who get the same objects, for as long
-//! as one of them is still being sent. Checksums of parts give that of the whole (RFC 1952, RFC 1951).
+//! Only the head of such a list differs between clients: it holds the resourceVersion, which any change in the cluster advances.
+//! The head is therefore compressed separately, and the rest is shared by all clients that get the same objects, as long as one
+//! of their responses is still being sent. The checksum of the whole is combined from those of the parts (RFC 1952, RFC 1951).
 
 use std::{
     collections::HashMap,
@@ -153,12 +153,12 @@ struct Maker {
 
 /// Those that are under way, by a hash of their pieces.
 #[derive(Default)]
-struct UnderWay {
+struct InProgress {
     hasher: ahash::RandomState,
     all: Mutex<HashMap<u64, Weak<Rest>>>,
 }
 
-static UNDER_WAY: LazyLock<UnderWay> = LazyLock::new(UnderWay::default);
+static UNDER_WAY: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
 impl Rest {
     /// The one that is under way with the same pieces, or a new one.

@@ -1,4 +1,4 @@
-//! Bodies that are kept compressed: large ones leave as they are for whoever takes that, and the others are unpacked as they leave.
+//! Precompressed bodies: large ones are sent as they are to clients that accept gzip; otherwise they are decompressed on the fly.
 
 use std::{
     io::{Read, Write},

@@ -1,4 +1,4 @@
-//! WebSockets on which only the server has something to say: those of watches and logs.
+//! WebSockets on which only the server sends data, used for watches and logs.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_tungstenite::{

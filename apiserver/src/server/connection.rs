@@ -1,7 +1,7 @@
-//! One connection: TLS, then HTTP/1.1 or HTTP/2, until it is closed, taken over by a session, or without a request for too long.
+//! Serves one connection: TLS, then HTTP/1.1 or HTTP/2, until it is closed, upgraded, or idle for too long.
 //!
-//! In: requests of whoever has connected. Out: their users, and the answers that these get. Bodies are left for whoever may let
-//! them in.
+//! In: the client's requests. Out: their authenticated users, and the responses. Request bodies are left unread for the later
+//! stage that admits them.
 
 use std::{convert::Infallible, future::poll_fn, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -85,7 +85,7 @@ pub(crate) fn prepare(stream: &TcpStream) {
     };
     // A connection that is slower than it could be still works.
     if let Err(error) = set() {
-        tracing::debug!(%error, "a connection is as the system makes it");
+        tracing::debug!(%error, "cannot set TCP socket options; using the system defaults");
     }
 }
 
@@ -103,11 +103,11 @@ pub(super) async fn serve(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let client = acceptor.clients.peer(chain, UnixTime::now());
     let (calls, leaving) = (Turns::default(), shutdown.child_token());
-    converse(stream, Conversation { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
+    converse(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
 }
 
 /// What all requests of a connection have in common.
-struct Conversation {
+struct Session {
     server: Server,
     client: Peer,
     address: Option<SocketAddr>,
@@ -117,11 +117,7 @@ struct Conversation {
 }
 
 /// Speaks HTTP, with a client that may be without a request for so long.
-async fn converse(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    conversation: Conversation,
-    idle_timeout: Duration,
-) {
+async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
     let conversation = Arc::new(conversation);
     let (calls, leaving) = (conversation.calls.clone(), conversation.leaving.clone());
     let service = service_fn(move |request| {
@@ -159,7 +155,7 @@ async fn converse(
     }
 }
 
-impl Conversation {
+impl Session {
     async fn answer(&self, mut request: Request<Incoming>) -> Response<Body> {
         let settings = &self.server.handle.server().options.settings;
         let chance = settings.goaway_chance;

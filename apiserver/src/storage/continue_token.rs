@@ -1,8 +1,8 @@
-//! Tokens by which a client asks for the next page of a list.
+//! Continue tokens, with which a client requests the next page of a list.
 //!
-//! A token says at which revision the list is and with which key the next page begins. One without a revision goes on
-//! with what is there now: it is offered when history is gone. The form is kube-apiserver's, so that a list that
-//! was begun there can be continued here.
+//! A token holds the list's revision and the key at which the next page starts. A token without a revision continues from the
+//! current state; it is offered when the history has been compacted. The format is kube-apiserver's, so a list that was started
+//! there can be continued here.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use kontiki_api::status::Status;

@@ -1,4 +1,4 @@
-//! New objects: each is created once, whatever becomes of the store's answer.
+//! Object creation: each object is created once, even if the store's response is lost.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
 use crate::metrics::store::timed;
 
 /// How long to look for what became of a creation: the next leader is there within a second.
-const FATE_DEADLINE: Duration = Duration::from_secs(5);
+const OUTCOME_DEADLINE: Duration = Duration::from_secs(5);
 /// About how long until a store without a leader is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -38,7 +38,7 @@ impl NewObject {
 }
 
 /// What became of a creation.
-enum Fate {
+enum CreateOutcome {
     /// Done at this revision.
     Created(i64),
     /// Something did not hold that has to.
@@ -70,8 +70,8 @@ impl Storage {
         request.compare.extend(holds.iter().map(Condition::compare));
         ask_for_taken(&mut request, key, guard);
         let answer = match self.insert(resource, key, uid, request).await? {
-            Fate::Created(revision) => return encode(served, revision).map(Written::Stored).map(Some),
-            Fate::Refused(answer) => answer,
+            CreateOutcome::Created(revision) => return encode(served, revision).map(Written::Stored).map(Some),
+            CreateOutcome::Refused(answer) => answer,
         };
         match first_pair(&answer) {
             Some(found) => {
@@ -86,26 +86,26 @@ impl Storage {
     }
 
     /// Commits a creation. One that did not get to the store is sent again: leaders come and go.
-    async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<Fate, Status> {
+    async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<CreateOutcome, Status> {
         let before = self.caches.current_revision();
         let error = match timed("create", resource, self.kv.txn(request.clone())).await {
-            Ok(answer) => return Ok(Fate::of(answer)),
+            Ok(answer) => return Ok(CreateOutcome::of(answer)),
             Err(error) if error.is_undecided() => error,
             Err(error) => return Err(store_failure(&error)),
         };
         match self.created_at(resource, key, uid, before).await {
-            Some(Some(revision)) => return Ok(Fate::Created(revision)),
+            Some(Some(revision)) => return Ok(CreateOutcome::Created(revision)),
             Some(None) => {}
             None => return Err(unknown_outcome(&error)),
         }
         match timed("create", resource, self.kv.txn(request)).await {
             Ok(answer) => match first_pair(&answer) {
                 // The first attempt came late.
-                Some(pair) if self.is(resource, key, &pair, uid).await => Ok(Fate::Created(pair.create_revision)),
-                _ => Ok(Fate::of(answer)),
+                Some(pair) if self.is(resource, key, &pair, uid).await => Ok(CreateOutcome::Created(pair.create_revision)),
+                _ => Ok(CreateOutcome::of(answer)),
             },
             Err(error) => match self.created_at(resource, key, uid, before).await {
-                Some(Some(revision)) => Ok(Fate::Created(revision)),
+                Some(Some(revision)) => Ok(CreateOutcome::Created(revision)),
                 _ => Err(unknown_outcome(&error)),
             },
         }
@@ -140,7 +140,7 @@ impl Storage {
             }
             Some(None)
         };
-        tokio::time::timeout(FATE_DEADLINE, look).await.ok()?
+        tokio::time::timeout(OUTCOME_DEADLINE, look).await.ok()?
     }
 
     /// Whether a value of the store is the object of that UID.
@@ -159,7 +159,7 @@ pub fn taken(resource: &Resource, name: &str, is_deleting: bool) -> Status {
     status
 }
 
-impl Fate {
+impl CreateOutcome {
     fn of(answer: pb::TxnResponse) -> Self {
         if answer.succeeded { Self::Created(revision_of(&answer)) } else { Self::Refused(answer) }
     }

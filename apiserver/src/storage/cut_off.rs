@@ -1,4 +1,4 @@
-//! Whether this member has been without a leader for too long: what it has may be old, and it may not say so.
+//! Detects that this member has had no leader for too long. Its data may then be stale and must not be served as current.
 
 use kontiki_store::kv::Leadership;
 use tokio::sync::watch;

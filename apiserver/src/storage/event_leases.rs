@@ -1,7 +1,7 @@
-//! How long Events live: from their last change on.
+//! The TTL of Events, counted from their last update.
 //!
-//! A lease costs the store a write. So Events that are written about the same time share one, as kube-apiserver's do, and live
-//! a little longer for that.
+//! Granting a lease costs the store a write. As in kube-apiserver, Events written at about the same time therefore share a lease,
+//! and live slightly longer as a result.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Further keys that a write takes or gives back in its own transaction, such as the addresses and ports of a Service.
+//! Additional keys that a write claims or releases in the same transaction, such as the IP addresses and ports of a Service.
 //!
-//! A store takes 128 operations in a list, those of the lists around it included (etcd's `--max-txn-ops`). A Service may have
-//! thousands of ports: these are written by transactions within, and compared as one range.
+//! A store allows 128 operations per list, including those of the enclosing lists (etcd's `--max-txn-ops`). A Service may have
+//! thousands of ports, so these are written in nested transactions and compared as one range.
 
 use bytes::Bytes;
 use kontiki_api::status::Status;

@@ -1,4 +1,4 @@
-//! Keys in the store, laid out as kube-apiserver's, so that a cluster can move here and back.
+//! Store keys. The layout is kube-apiserver's, so a cluster can migrate in either direction.
 
 use bytes::Bytes;
 use kontiki_api::registry::Resource;

@@ -1,9 +1,8 @@
-//! The one path that REST and gRPC share: consistent reads from the cache, writes as optimistic
-//! transactions in the store.
+//! The storage layer shared by REST and gRPC: consistent reads from the cache, and writes as optimistic store transactions.
 //!
-//! In: a resource, a name, a change as a function of the current object. Out: the object's bytes
-//! under its new version, or a Status. A change that was computed from an object that has changed
-//! since is computed again from a fresh read; the caller never sees that.
+//! In: a resource, a name, and a change as a function of the current object. Out: the object's bytes with its new
+//! resourceVersion, or a Status. If the object changed after the change was computed, the change is recomputed from a fresh
+//! read, transparently to the caller.
 
 pub mod continue_token;
 mod create;

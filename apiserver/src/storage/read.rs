@@ -1,4 +1,4 @@
-//! Reads: from the cache once it has caught up, from the store's history for the past.
+//! Reads: from the cache once it has caught up, and from the store's history for past revisions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use kontiki_store::error::Error as StoreError;
 
 use super::{Storage, continue_token, keys, store_failure};
 use crate::{
-    cache::{CachedObject, Interest, ResourceCache, Rest, Snapshot, decode_object},
+    cache::{CachedObject, Interest, Remainder, ResourceCache, Snapshot, decode_object},
     metrics::store::timed,
 };
 
@@ -98,7 +98,7 @@ impl Storage {
     pub async fn catch_up(&self) -> Result<i64, Status> {
         // Nothing has been done yet, so a client may ask again, and a change of leader is over within a second.
         let again = |status: Status| status.with_retry_after(1);
-        let unreachable = || again(Status::service_unavailable("the store has no leader or does not answer"));
+        let unreachable = || again(Status::service_unavailable("the store has no leader or is not responding"));
         let mut cut_off = self.cut_off.clone();
         let revision = tokio::select! {
             result = tokio::time::timeout(CATCH_UP_DEADLINE, self.kv.read_index()) => {
@@ -221,7 +221,7 @@ impl Storage {
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut page = Page { objects: selected.by_ref().take(limit).cloned().collect(), revision, ..Page::default() };
         let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else { return page };
-        let rest = |start: &str| Rest { prefix: prefix.to_owned(), start: start.to_owned() };
+        let rest = |start: &str| Remainder { prefix: prefix.to_owned(), start: start.to_owned() };
         let remaining = options.selects_all().then(|| {
             let counted = if start == cache.prefix { Some(snapshot.len()) } else { cache.counted(revision, &rest(start)) };
             counted.map_or_else(|| selected.count(), |counted| counted.saturating_sub(limit))

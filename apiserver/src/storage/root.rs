@@ -1,7 +1,7 @@
-//! Another beginning of keys than `/registry`: `--etcd-prefix`, by which several clusters share one store.
+//! Key prefixes other than `/registry`: `--etcd-prefix`, which lets several clusters share one store.
 //!
-//! In: requests with the keys that the rest of this server knows. Out: the same with the keys that the store has, and back.
-//! Invariant: of what lies below another root nothing is seen but its revisions.
+//! In: requests with the keys that the rest of this server uses. Out: the same requests with the store's keys; responses are
+//! translated back. Invariant: nothing stored under another prefix is visible, except for its revisions.
 
 use std::{borrow::Cow, sync::Arc};
 

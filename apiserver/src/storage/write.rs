@@ -1,7 +1,7 @@
-//! Writes: one optimistic transaction each, repeated from a fresh read while somebody was faster.
+//! Writes: one optimistic transaction each, retried from a fresh read on conflict.
 //!
-//! No decoded object waits for the store. Its hundreds of small pieces would leave the processor's caches meanwhile, and come back
-//! one by one to be freed and used again.
+//! No decoded object is held while waiting for the store. Its hundreds of small allocations would be evicted from the CPU caches
+//! in the meantime, and would be loaded back one by one to be freed and reused.
 
 use std::{borrow::Cow, sync::OnceLock, time::Duration};
 

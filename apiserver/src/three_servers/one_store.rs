@@ -1,7 +1,7 @@
-//! What depends on how far each server has come, and on time.
+//! Tests of behaviour that depends on each server's cache lag and on time.
 //!
-//! Method: three API servers over one store in memory, in paused time. The test says when a server's feed is held back, so that
-//! no election and no speed of a machine decides anything.
+//! Method: three API servers share one in-memory store, with the clock paused. The test controls when a server's feed is delayed,
+//! so results depend neither on elections nor on the speed of the machine.
 
 use std::{sync::Arc, time::Duration};
 

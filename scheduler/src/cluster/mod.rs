@@ -1,7 +1,7 @@
-//! The cluster as the scheduler knows it, kept up to date change by change: the snapshot that decisions are made on.
+//! The scheduler cache: the cluster state on which decisions are made, updated incrementally.
 //!
-//! A node's generation rises with every change to it or its pods, so that whatever was computed for a node is good
-//! for as long as the generation is the same. Invariant: a pod is on at most one node.
+//! A node's generation increases with every change to the node or its pods, so a result computed for a node stays valid while
+//! its generation is unchanged. Invariant: a pod is on at most one node.
 
 mod storage;
 
@@ -12,10 +12,10 @@ use std::{
 
 use ahash::AHashMap;
 
-pub use self::storage::Promise;
+pub use self::storage::AssumedVolume;
 use self::storage::Selected;
 use crate::{
-    devices::Stock,
+    devices::Inventory,
     model::{
         Labels, Node, Pod, ZONE,
         requests::Requests,
@@ -81,7 +81,7 @@ type Workloads = HashMap<(&'static str, String), BTreeMap<String, Arc<Workload>>
 
 /// Generations of what is neither node nor pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct Generations {
     /// Of what matters to every pod, and to those with claims of devices.
     others: u64,
     /// Of claims, volumes and classes; 0 for a pod without any.
@@ -127,11 +127,11 @@ pub struct Cluster {
     /// Room that drivers have, by namespace and name.
     pub capacities: BTreeMap<(String, String), Arc<StorageCapacity>>,
     /// Devices, and claims of them.
-    pub devices: Stock,
+    pub devices: Inventory,
     /// Budgets, by namespace and name.
     pub budgets: BTreeMap<(String, String), Arc<DisruptionBudget>>,
     workloads: Workloads,
-    surroundings: Surroundings,
+    surroundings: Generations,
 }
 
 impl Cluster {
@@ -163,9 +163,9 @@ impl Cluster {
     }
 
     /// Generations of what matters to a pod and is neither node nor pod.
-    pub fn surroundings(&self, pod: &Pod) -> Surroundings {
+    pub fn surroundings(&self, pod: &Pod) -> Generations {
         let storage = if pod.spec.claims.is_empty() { 0 } else { self.surroundings.storage };
-        Surroundings { storage, ..self.surroundings }
+        Generations { storage, ..self.surroundings }
     }
 
     /// Says that something changed that is neither node nor pod.

@@ -1,4 +1,4 @@
-//! What the scheduler knows of storage, and what it has promised of it before the API says so.
+//! The scheduler's storage state, including the volume bindings that it has assumed before the API confirms them.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,7 +10,7 @@ use crate::model::{
 
 /// A volume that was taken as a claim's.
 #[derive(Clone, Debug)]
-pub struct Promise {
+pub struct AssumedVolume {
     before: Arc<Volume>,
     promised: Arc<Volume>,
 }
@@ -51,17 +51,17 @@ impl Cluster {
     }
 
     /// Takes a volume as a claim's, until the API says otherwise or the promise is taken back.
-    pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> Promise {
+    pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
         let meta = &claim.metadata;
         let owner = (meta.namespace.clone(), meta.name.clone(), meta.uid.clone());
         let promised = Arc::new(Volume { claim: Some(owner), ..(**volume).clone() });
         self.volumes.insert(volume.metadata.name.clone(), Arc::clone(&promised));
         self.touch_storage();
-        Promise { before: Arc::clone(volume), promised }
+        AssumedVolume { before: Arc::clone(volume), promised }
     }
 
     /// Takes a promise back, unless the API has said something newer of the volume.
-    pub fn take_back(&mut self, promise: &Promise) {
+    pub fn take_back(&mut self, promise: &AssumedVolume) {
         let name = &promise.before.metadata.name;
         if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &promise.promised)) {
             self.volumes.insert(name.clone(), Arc::clone(&promise.before));

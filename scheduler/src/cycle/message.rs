@@ -1,8 +1,8 @@
-//! The words of a `FailedScheduling` event: reasons, how many nodes each holds for, and what preemption found. Pure.
+//! The message of a `FailedScheduling` event: the reasons, the number of nodes for each, and the result of preemption. Pure.
 
 use std::collections::BTreeMap;
 
-use crate::plugins::{Refusal, node_affinity};
+use crate::plugins::{Rejection, node_affinity};
 
 /// What the plugin for claims of devices says, which is asked before preemption: of a pod that has none,
 pub const NO_CLAIMS: &str = "no new claims to deallocate";
@@ -22,13 +22,13 @@ fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
 }
 
 /// Of a pod that no node can help. `preemption` is what that says of it, where it is asked: once the plugin for claims has begun.
-pub fn before_filters(nodes: usize, refusal: &Refusal, preemption: Option<&str>) -> String {
+pub fn before_filters(nodes: usize, refusal: &Rejection, preemption: Option<&str>) -> String {
     let after = preemption.map_or_else(|| NOT_ASKED.to_owned(), |why| format!("{NO_CLAIMS}, preemption: {why}"));
     format!("0/{nodes} nodes are available: {}. {after}", refusal.reasons.join(", "))
 }
 
 /// Of a pod that no other node is asked for.
-pub fn aborted(refusal: &Refusal) -> String {
+pub fn aborted(refusal: &Rejection) -> String {
     format!("running {:?} filter plugin: {}", refusal.plugin, refusal.reasons.join(", "))
 }
 
@@ -36,7 +36,7 @@ pub fn aborted(refusal: &Refusal) -> String {
 /// of devices, `preemption` why no other pod goes for it.
 pub fn after_filters<'a>(
     nodes: usize,
-    refusals: impl Iterator<Item = &'a Refusal>,
+    refusals: impl Iterator<Item = &'a Rejection>,
     left_out: usize,
     claims: &str,
     preemption: Option<&str>,

@@ -1,5 +1,5 @@
-//! One decision: the pod and the cluster in, a node or the reasons against all of them out. Pure, but for what it
-//! remembers of earlier decisions to be fast: whoever decides twice on the same cluster decides alike.
+//! The scheduling cycle: takes a pod and the cluster, and returns a node or the reasons why none fits. Pure except for results
+//! cached from earlier cycles for speed: the same cluster state yields the same decision.
 
 pub mod message;
 mod search;
@@ -16,16 +16,16 @@ use self::{
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
-    devices::{Wanted, result as devices},
+    devices::{DeviceRequests, result as devices},
     metrics::{ExtensionPoint, StepStatus},
     model::Pod,
     plugins::{
-        self, Refusal,
+        self, Rejection,
         default_preemption::{self, Preemption},
         dynamic_resources,
         global::Global,
         inter_pod_affinity,
-        local::{Local, Subject},
+        local::{Local, PodContext},
         node_affinity, normalized, pod_topology_spread, taint_toleration, volume_binding, volume_restrictions, volume_zone,
     },
 };
@@ -141,17 +141,17 @@ impl Scheduler {
 }
 
 /// The decision about a pod that no node can help.
-fn hopeless(refusal: &Refusal, message: String, forgets_nomination: bool) -> Decision {
+fn hopeless(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
     let (plugins, is_undecided) = (BTreeSet::from([refusal.plugin]), refusal.everywhere);
     Decision::Refused(Box::new(Refused { message, plugins, preemption: None, forgets_nomination, release: None, is_undecided }))
 }
 
 fn refuse(
     pod: &Arc<Pod>,
-    subject: &Subject,
+    subject: &PodContext,
     cluster: &Cluster,
     global: &Global<'_>,
-    refused: &[(&NodeInfo, &Local, Refusal)],
+    refused: &[(&NodeInfo, &Local, Rejection)],
     left_out: usize,
     turn: usize,
 ) -> Refused {
@@ -167,7 +167,7 @@ fn refuse(
     let release = dynamic_resources::useless(subject, refused.iter().map(|(info, _, refusal)| (*info, refusal)));
     let claims = match &release {
         Some(_) => message::CLAIM_RELEASED,
-        None if devices.is_none_or(Wanted::is_nothing) => message::NO_CLAIMS,
+        None if devices.is_none_or(DeviceRequests::is_nothing) => message::NO_CLAIMS,
         None => message::CLAIMS_KEPT,
     };
     let outcome = default_preemption::preempt(pod, subject, cluster, global, refused, turn);
@@ -182,7 +182,7 @@ fn refuse(
 }
 
 /// Weighted sums for the nodes that fit, in their order.
-fn totals(subject: &Subject, global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Vec<i64> {
+fn totals(subject: &PodContext, global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Vec<i64> {
     let mut totals: Vec<i64> = fitting.iter().map(|(_, local)| local.scores.settled).collect();
     let mut add =
         |weight: i64, scores: Vec<i64>| totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score);

@@ -1,4 +1,4 @@
-//! Which nodes a pod fits: looked at in turn until enough of them do.
+//! Finds feasible nodes for a pod: checks nodes in turn until enough of them fit.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
     plugins::{
-        Refusal, default_preemption,
+        Rejection, default_preemption,
         global::{self, Global},
-        local::{Local, Subject},
+        local::{Local, PodContext},
     },
 };
 
@@ -35,7 +35,7 @@ pub struct Found<'a> {
     /// Nodes that fit.
     pub fitting: Vec<usize>,
     /// Nodes that do not, and why.
-    pub refusals: Vec<(usize, Refusal)>,
+    pub refusals: Vec<(usize, Rejection)>,
     /// Nodes that nobody asked, for the pod names others.
     pub left_out: usize,
     /// Nodes that were asked.
@@ -51,7 +51,7 @@ pub fn search<'a>(
     start: usize,
     cluster: &Cluster,
     shape: &'a mut Shape,
-) -> Result<Found<'a>, Refusal> {
+) -> Result<Found<'a>, Rejection> {
     let names = pod.spec.node_affinity.names();
     let (candidates, left_out) = candidates(pod, nodes, names.as_ref(), start);
     let wanted = wanted(nodes.len());
@@ -92,12 +92,12 @@ pub fn search<'a>(
 /// What nodes have answered so far.
 struct Asked {
     fitting: Vec<usize>,
-    refusals: Vec<(usize, Refusal)>,
+    refusals: Vec<(usize, Rejection)>,
     looked: usize,
 }
 
 impl Asked {
-    fn add(&mut self, index: usize, refusal: Option<Refusal>) {
+    fn add(&mut self, index: usize, refusal: Option<Rejection>) {
         self.looked += 1;
         match refusal {
             None => self.fitting.push(index),
@@ -107,7 +107,7 @@ impl Asked {
 }
 
 /// Looks at a node again if it has changed; an error is what it says after which no other is asked.
-fn refresh(shape: &mut Shape, slot: usize, info: &NodeInfo, cluster: &Cluster) -> Result<(), Refusal> {
+fn refresh(shape: &mut Shape, slot: usize, info: &NodeInfo, cluster: &Cluster) -> Result<(), Rejection> {
     shape.refresh(slot, info, cluster);
     let last_word = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere);
     last_word.map_or(Ok(()), |refusal| Err(refusal.clone()))
@@ -128,12 +128,12 @@ fn candidates(pod: &Pod, nodes: &[(usize, &NodeInfo)], names: Option<&BTreeSet<&
 /// Why a node will not do, even if every pod comes that room was made for there and that is as important.
 fn beside_nominated(
     pod: &Pod,
-    subject: &Subject,
+    subject: &PodContext,
     info: &NodeInfo,
     cluster: &Cluster,
     local: &Local,
     global: Option<&Global<'_>>,
-) -> Option<Refusal> {
+) -> Option<Rejection> {
     let crowded = default_preemption::crowded(pod, info, cluster);
     // Whoever comes may also be what the pod needs to be near to.
     let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));

@@ -1,11 +1,11 @@
-//! What is remembered between decisions: per shape of pods, what each node said last.
+//! The cache kept between scheduling cycles: each node's last result for each pod shape (a class of equivalent pods).
 
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    cluster::{Cluster, NodeInfo, Surroundings},
+    cluster::{Cluster, Generations, NodeInfo},
     model::{Pod, pod::Shape as Key},
-    plugins::local::{Local, Subject},
+    plugins::local::{Local, PodContext},
 };
 
 /// Shapes that are remembered; the one that was not needed for longest goes first.
@@ -21,8 +21,8 @@ pub struct Shapes {
 /// One shape.
 pub struct Shape {
     /// A pod of the shape amid its surroundings.
-    pub subject: Subject,
-    surroundings: Surroundings,
+    pub subject: PodContext,
+    surroundings: Generations,
     used: u64,
     locals: Vec<Local>,
 }
@@ -42,7 +42,7 @@ impl Shapes {
             self.known.remove(&pod.shape);
         }
         let shape = self.known.entry(pod.shape).or_insert_with(|| Shape {
-            subject: Subject::new(Arc::clone(pod), cluster),
+            subject: PodContext::new(Arc::clone(pod), cluster),
             surroundings,
             used: 0,
             locals: Vec::new(),

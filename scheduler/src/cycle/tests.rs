@@ -1,4 +1,4 @@
-//! Decisions on small clusters, as text; and what must hold on any cluster.
+//! Tests of decisions on small clusters, compared as text, and of properties that must hold on any cluster.
 #![allow(clippy::unwrap_used)]
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -390,7 +390,7 @@ fn labels_that_no_node_has_cost_others_nothing_however_many_a_pod_names() {
     let away = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}});
     let mut all = cluster([node("a", json!({}), json!({"labels": {"k7": "x"}}))]);
     all.place(pod("wordy", json!({}), away), "a");
-    let subject = Subject::new(pod("p", json!({}), json!({})), &all);
+    let subject = PodContext::new(pod("p", json!({}), json!({})), &all);
     assert_eq!(Local::of(&subject, all.node("a").unwrap(), &all).kept_out, [("k7".to_owned(), 1)]);
 }
 

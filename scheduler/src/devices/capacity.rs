@@ -1,4 +1,4 @@
-//! What a claim takes of a device that several may have at the same time. Pure.
+//! Consumable capacity: how much a claim consumes of a device that several claims can share. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#consumable-capacity>
 
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kontiki_api::quantity::Quantity;
 
-use crate::model::devices::{Capacity, Device, Range, RequestPolicy, Wish};
+use crate::model::devices::{Capacity, Device, ExactRequest, Range, RequestPolicy};
 
 /// Amounts of what a device has, by name.
 pub type Amounts = BTreeMap<String, Quantity>;
@@ -18,7 +18,7 @@ pub fn read(text: &str) -> Quantity {
 
 /// What a wish takes of a device: as much as is asked for or the next amount that can be had, and of what it does not name the
 /// usual amount. `None` if the device lacks something, or does not give it in such amounts.
-pub fn taken(device: &Device, wish: &Wish) -> Option<Amounts> {
+pub fn taken(device: &Device, wish: &ExactRequest) -> Option<Amounts> {
     let asked = &wish.capacity.requests;
     if asked.keys().any(|name| !device.capacity.contains_key(name)) {
         return None;
@@ -78,7 +78,7 @@ mod tests {
         let device = json!({ "capacity": { "memory": { "value": "40Gi", "requestPolicy": policy } } });
         let requests = asked.map_or(json!({}), |asked| json!({ "memory": asked }));
         let device: Device = serde_json::from_value(device).unwrap_or_default();
-        let wish: Wish = serde_json::from_value(json!({ "capacity": { "requests": requests } })).unwrap_or_default();
+        let wish: ExactRequest = serde_json::from_value(json!({ "capacity": { "requests": requests } })).unwrap_or_default();
         taken(&device, &wish).map(|amounts| amounts["memory"].to_binary())
     }
 
@@ -98,7 +98,8 @@ mod tests {
         ] {
             assert_eq!(take(policy.clone(), asked).as_deref(), amount, "{policy} {asked:?}");
         }
-        let wish: Wish = serde_json::from_value(json!({ "capacity": { "requests": { "cores": "1" } } })).unwrap_or_default();
+        let wish: ExactRequest =
+            serde_json::from_value(json!({ "capacity": { "requests": { "cores": "1" } } })).unwrap_or_default();
         assert_eq!(taken(&Device::default(), &wish), None, "the device has no cores");
     }
 }

@@ -1,6 +1,6 @@
-//! What drivers offer, and what of it selectors choose: found out once for all pods, as long as the slices are the same.
+//! The published devices and those that each selector matches: computed once for all pods, until the ResourceSlices change.
 //!
-//! To ask an expression about thousands of devices takes longer than all else of a decision.
+//! Evaluating an expression on thousands of devices takes longer than the rest of a scheduling cycle.
 
 use std::{
     collections::{BTreeMap, HashMap},

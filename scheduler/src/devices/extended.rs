@@ -1,5 +1,5 @@
-//! Resources such as `example.com/gpu` that a class of devices stands for: what containers ask for becomes requests of a claim
-//! that is made for their pod.
+//! Extended resources such as `example.com/gpu` that are backed by a DeviceClass: container requests become the requests of a
+//! ResourceClaim that is generated for the pod.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#extended-resource>
 
@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use serde::Serialize;
 
-use super::{Alternative, Open, Stock, wanted::Chooser};
-use crate::model::{Node, Pod, devices::Wish, extended::ExtendedRequest};
+use super::{Alternative, Inventory, Open, requests::Chooser};
+use crate::model::{Node, Pod, devices::ExactRequest, extended::ExtendedRequest};
 
 /// A resource that a pod asks for and a class of devices stands for.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct Mapping {
 }
 
 /// Whether devices could stand for anything that a pod asks for.
-pub fn any(pod: &Pod, stock: &Stock) -> bool {
+pub fn any(pod: &Pod, stock: &Inventory) -> bool {
     pod.extended.iter().any(|request| stock.class_of(&request.resource).is_some())
 }
 
@@ -36,16 +36,19 @@ pub fn any(pod: &Pod, stock: &Stock) -> bool {
 ///
 /// # Errors
 /// To ask the classes' selectors costs too much.
-pub(super) fn of(pod: &Pod, stock: &Stock, chooser: &mut Chooser<'_>) -> Result<Vec<Extended>, String> {
+pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Result<Vec<Extended>, String> {
     let resources: BTreeSet<&str> = pod.extended.iter().map(|request| request.resource.as_str()).collect();
     let mut found = Vec::new();
     for resource in resources {
         let Some(class) = stock.class_of(resource) else { continue };
         let (wanted, mappings) = requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
-        let wish =
-            Wish { device_class_name: class.metadata.name.clone(), allocation_mode: "ExactCount".to_owned(), ..Wish::default() };
+        let wish = ExactRequest {
+            device_class_name: class.metadata.name.clone(),
+            allocation_mode: "ExactCount".to_owned(),
+            ..ExactRequest::default()
+        };
         let any = chooser.alternative(resource, resource.to_owned(), &wish)?;
-        let of = |(name, count)| Alternative { name, wish: Wish { count, ..wish.clone() }, ..any.clone() };
+        let of = |(name, count)| Alternative { name, wish: ExactRequest { count, ..wish.clone() }, ..any.clone() };
         found.push(Extended { resource: resource.to_owned(), requests: wanted.into_iter().map(of).collect(), mappings });
     }
     Ok(found)

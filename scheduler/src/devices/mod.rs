@@ -1,20 +1,20 @@
-//! Which devices a pod's claims get. Pure.
+//! Dynamic Resource Allocation (DRA): allocates devices to a pod's claims. Pure.
 //!
-//! In: claims, classes and what drivers offer. Out: devices for each claim on a node, or why there are none. What is true on
-//! all nodes is found out once for a pod ([`Wanted`]); [`search`] tries what is left on one node.
-//! Invariant: a device is given to one claim, unless an administrator looks at it too.
+//! In: ResourceClaims, DeviceClasses and ResourceSlices. Out: devices for each claim on a node, or the reason why there are none.
+//! The node-independent part is computed once per pod ([`DeviceRequests`]); [`search`] does the rest for one node.
+//! Invariant: a device is allocated to one claim, apart from claims with admin access.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
 mod capacity;
 mod catalogue;
 pub mod extended;
-mod flaws;
+mod inventory;
+mod pools;
+mod requests;
 pub mod result;
 pub mod search;
-mod stock;
-mod wanted;
 
 pub use self::{
-    stock::{Offer, Stock},
-    wanted::{Alternative, Open, Wanted, are_to_come},
+    inventory::{Inventory, Offer},
+    requests::{Alternative, DeviceRequests, Open, are_to_come},
 };

@@ -1,14 +1,14 @@
-//! What a claim's status says of the devices that it got.
+//! Builds the allocation result for a ResourceClaim's status.
 
 use std::{borrow::Cow, sync::Arc};
 
 use serde_json::{Value, json};
 
 use super::{
-    Alternative, Open, Wanted,
+    Alternative, DeviceRequests, Open,
     extended::{self, Mapping},
+    inventory::only,
     search::{Failure, Pick, is_meant, search},
-    stock::only,
 };
 use crate::model::{
     Node,
@@ -79,7 +79,7 @@ pub fn is_within_reach(claim: &ResourceClaim, node: &Node) -> bool {
 }
 
 /// What is to be written so that a pod can run on a node, or why it cannot.
-pub fn plan(wanted: &Wanted, node: &Node) -> Result<Plan, Failure> {
+pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     let name = &node.metadata.name;
     let (mut plan, mut is_out_of_reach) = (Plan::default(), false);
     for (claim, is_new) in &wanted.allocated {

@@ -1,4 +1,4 @@
-//! Looks for devices on one node that all claims of a pod can have together.
+//! Searches one node for devices that satisfy all claims of a pod together.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,12 +7,12 @@ use kontiki_api::taint::Taint;
 use super::{
     Alternative, Offer, Open,
     capacity::{self, Amounts, read},
-    flaws::{Flaw, Flawed},
-    stock::{Counter, Left, consumed},
+    inventory::{Counter, Left, consumed},
+    pools::{PoolProblem, UnusablePool},
 };
 use crate::model::{
     Node,
-    devices::{Constraint, DeviceId, Wish},
+    devices::{Constraint, DeviceId, ExactRequest},
 };
 
 /// Devices that are tried for one pod on one node at most: claims can be written so that a search would never end.
@@ -61,7 +61,7 @@ struct Search<'a> {
     left: &'a Left,
     node: &'a Node,
     /// Pools of which this node gets nothing.
-    flawed: Vec<(&'a Flawed, Flaw)>,
+    flawed: Vec<(&'a UnusablePool, PoolProblem)>,
     /// Devices that the claims have so far, and what these take of counters.
     taken: HashSet<&'a DeviceId>,
     spent: HashMap<Counter, i128>,
@@ -91,7 +91,7 @@ pub enum Failure {
 /// # Errors
 /// Not all can have some, or nobody can tell.
 pub fn search<'a>(open: &'a [Open], left: &'a Left, node: &'a Node) -> Result<Vec<Pick<'a>>, Failure> {
-    let flaw = |pool: &'a Flawed| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
+    let flaw = |pool: &'a UnusablePool| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
     let flawed: Vec<_> = left.flawed.iter().filter_map(flaw).collect();
     if let Some(unknown) = unknown(open, &flawed) {
         return Err(Failure::Here(unknown));
@@ -104,7 +104,7 @@ pub fn search<'a>(open: &'a [Open], left: &'a Left, node: &'a Node) -> Result<Ve
     match (search.claim(0), search.ended) {
         (true, _) => Ok(search.picks),
         (false, Some(why)) => Err(Failure::Everywhere(why.to_owned())),
-        (false, None) if search.flawed.iter().any(|(_, flaw)| *flaw == Flaw::Invalid) => {
+        (false, None) if search.flawed.iter().any(|(_, flaw)| *flaw == PoolProblem::Invalid) => {
             Err(Failure::Here("invalid resource pools were encountered".to_owned()))
         }
         (false, None) => Err(Failure::Here("cannot allocate all claims".to_owned())),
@@ -126,21 +126,21 @@ fn mistake_about_all<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
 }
 
 /// Why nobody knows what "all devices" are on a node, if a claim wants these.
-fn unknown(open: &[Open], flawed: &[(&Flawed, Flaw)]) -> Option<String> {
+fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<String> {
     let (pool, flaw) = flawed.first()?;
     let (claim, request) =
         open.iter().find_map(|open| Some((&open.claim.metadata, open.requests.iter().flatten().find(wants_all)?)))?;
     let request = request.name.rsplit('/').next().unwrap_or_default();
     let (claim, pool) = (format!("{}/{}", claim.namespace, claim.name), pool.path());
     let how = match flaw {
-        Flaw::Changing => "being updated",
-        Flaw::Invalid => "invalid",
+        PoolProblem::Changing => "being updated",
+        PoolProblem::Invalid => "invalid",
     };
     Some(format!("claim {claim}, request {request}: asks for all devices, but resource pool {pool} is currently {how}"))
 }
 
 /// Whether a wish can live with a device's taints.
-fn tolerates(wish: &Wish, taints: &[Taint]) -> bool {
+fn tolerates(wish: &ExactRequest, taints: &[Taint]) -> bool {
     let matters = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
     taints.iter().filter(matters).all(|taint| wish.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
@@ -296,7 +296,7 @@ impl<'a> Search<'a> {
     }
 
     /// What a wish takes of a device; `None` where so much is not left.
-    fn share(&self, wish: &Wish, offer: &Offer) -> Option<Amounts> {
+    fn share(&self, wish: &ExactRequest, offer: &Offer) -> Option<Amounts> {
         let device = offer.device();
         if !device.is_shared() && wish.capacity.requests.is_empty() {
             return Some(Amounts::new());

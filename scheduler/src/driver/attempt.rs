@@ -1,4 +1,4 @@
-//! One pod on its way to the node that was chosen for it: volumes and devices first, then the node.
+//! The binding cycle of one pod: first its volumes and devices, then the binding to the selected node.
 
 use std::{
     sync::Arc,
@@ -15,9 +15,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     bind::{self, BindError},
-    claims,
-    recall::Recall,
-    report,
+    cancellation::BindCancellation,
+    claims, report,
 };
 use crate::{
     devices::result::Plan as Devices,
@@ -43,11 +42,11 @@ pub struct Attempt {
     /// Bounds how many are asked for something at the same time.
     pub turns: Arc<Semaphore>,
     /// Who writes a claim next.
-    pub claims: Arc<claims::Turns>,
+    pub claims: Arc<claims::ClaimLocks>,
     /// Claims that have got their devices so far.
     pub given: claims::Given,
     /// Says whether it is to go there no more.
-    pub recall: Arc<Recall>,
+    pub recall: Arc<BindCancellation>,
 }
 
 impl Attempt {
@@ -95,7 +94,7 @@ impl Attempt {
             Err(error) if error.is_not_found() => return,
             _ => {}
         }
-        tracing::warn!(pod = meta.name, namespace = meta.namespace, %error, "cannot bind; trying again");
+        tracing::warn!(pod = meta.name, namespace = meta.namespace, %error, "cannot bind the pod; retrying");
         metrics::count_attempt(pod.scheduler(), Outcome::Error, Duration::ZERO);
         let message = match error {
             BindError::Api(_) => format!("binding rejected: {error}"),
@@ -169,6 +168,6 @@ impl Attempt {
 /// Deletes the claim that was made for a pod without a node; where that fails the pod's next turn begins with it.
 pub async fn withdraw(client: &Client, pod: &Pod) {
     if let Err(error) = claims::withdraw(client, pod).await {
-        tracing::debug!(pod = pod.metadata.name, %error, "the claim for a pod's extended resources is still there");
+        tracing::debug!(pod = pod.metadata.name, %error, "cannot delete the pod's extended resource claim");
     }
 }

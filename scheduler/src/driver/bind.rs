@@ -1,4 +1,4 @@
-//! Binding: volumes first, then devices (`claims.rs`), then the pod's node; each its own transaction, many at once.
+//! Binding: first volumes, then devices (`claims.rs`), then the node. Each is a separate transaction; many run concurrently.
 
 use std::{sync::Arc, time::Duration};
 

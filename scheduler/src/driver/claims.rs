@@ -1,5 +1,5 @@
-//! Gives claims their devices, and waits for those that have to be made ready for a node. The claim for a pod's extended
-//! resources is made here too, and deleted if the pod does not get its node.
+//! Writes device allocations to ResourceClaims, and waits for devices that must be prepared for a node. Also creates the claim
+//! for a pod's extended resources, and deletes it if the pod is not bound.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,9 +26,9 @@ const READY_DEADLINE: Duration = Duration::from_secs(600);
 /// Has each claim written by one after another: hundreds of pods may share one, and of those who write at the same time all but one
 /// have it worked out anew.
 #[derive(Default)]
-pub struct Turns([Mutex<()>; 32]);
+pub struct ClaimLocks([Mutex<()>; 32]);
 
-impl Turns {
+impl ClaimLocks {
     async fn of(&self, claim: &ResourceClaim) -> MutexGuard<'_, ()> {
         let number: usize = claim.metadata.uid.bytes().map(usize::from).sum();
         self.0[number % self.0.len()].lock().await
@@ -43,7 +43,7 @@ pub async fn allocate(
     client: &Client,
     pod: &Pod,
     plan: &Plan,
-    turns: &Turns,
+    turns: &ClaimLocks,
     given: &Given,
 ) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
     let user = json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
@@ -161,7 +161,7 @@ pub async fn ready(client: &Client, pod: &Pod, claims: &[Arc<ResourceClaim>]) ->
 pub async fn give_back(client: &Client, pod: &Pod) {
     for name in pod.device_claims.iter().flatten() {
         if let Err(error) = release(client, pod, name).await {
-            tracing::debug!(pod = pod.metadata.name, claim = name, %error, "a claim keeps its devices for now");
+            tracing::debug!(pod = pod.metadata.name, claim = name, %error, "cannot release the claim's devices");
         }
     }
 }

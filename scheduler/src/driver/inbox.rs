@@ -1,5 +1,5 @@
-//! What the reflectors say, until the scheduler has time for it: per object the newest state alone, so that what
-//! waits is bounded by what there is.
+//! Buffers reflector events until the scheduler processes them. Only the latest state of each object is kept, so the buffer is
+//! bounded by the number of objects.
 
 use std::{
     collections::{BTreeMap, HashMap},

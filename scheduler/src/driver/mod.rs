@@ -1,13 +1,13 @@
-//! The loop around the decision: take the news in, decide on whose turn it is, bind in the background, tell why not.
+//! The scheduling loop: applies watch events, schedules the next pod in the queue, binds in the background and reports failures.
 
 mod attempt;
 mod bind;
+mod cancellation;
 mod claims;
 mod inbox;
 mod observe;
-mod recall;
+mod preemption;
 mod report;
-mod room;
 #[cfg(test)]
 mod tests;
 
@@ -30,13 +30,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     attempt::{Attempt, withdraw},
+    cancellation::BindCancellation,
     observe::Observed,
-    recall::Recall,
-    room::Room,
+    preemption::PendingPreemption,
 };
 use crate::{
     Options,
-    cluster::{Cluster, Promise},
+    cluster::{AssumedVolume, Cluster},
     cycle::{Decision, Refused, Scheduler},
     devices::{self, result::Plan as Devices},
     hints::Event,
@@ -62,7 +62,7 @@ const IDLE: Duration = Duration::from_secs(10);
 struct Ended {
     pod: Arc<Pod>,
     failed: bool,
-    promises: Vec<Promise>,
+    promises: Vec<AssumedVolume>,
     /// Claims whose volumes were to be made for the pod's node.
     selected: Vec<Arc<Claim>>,
     /// UIDs of claims that were promised devices, or of the pod for which one is made.
@@ -82,12 +82,12 @@ struct Driver {
     reports: Arc<Semaphore>,
     /// Refusals that are being told. One ends with the UID of its pod if room could not be made for that.
     telling: JoinSet<Option<String>>,
-    claims: Arc<claims::Turns>,
+    claims: Arc<claims::ClaimLocks>,
     ended: mpsc::Sender<Ended>,
     /// Pods that wait for volumes or devices, by UID: they can be called back.
-    recalls: HashMap<String, Arc<Recall>>,
+    recalls: HashMap<String, Arc<BindCancellation>>,
     /// Room that is being made, by the UID of the pod that it is for.
-    rooms: HashMap<String, Room>,
+    rooms: HashMap<String, PendingPreemption>,
 }
 
 /// Schedules until `cancel`.
@@ -236,7 +236,7 @@ impl Driver {
         self.cluster.place(Arc::clone(&pod), &node);
         self.expect(&pod, Some(&node));
         self.cluster.nominate(&pod, None);
-        let promises: Vec<Promise> = plan.bind.iter().map(|(claim, volume)| self.cluster.promise(volume, claim)).collect();
+        let promises: Vec<AssumedVolume> = plan.bind.iter().map(|(claim, volume)| self.cluster.promise(volume, claim)).collect();
         plan.provision.iter().for_each(|claim| self.cluster.select(claim, &node, &pod));
         let selected = plan.provision.clone();
         let mut claims = Vec::new();
@@ -253,7 +253,7 @@ impl Driver {
         }
         metrics::observe_step(ExtensionPoint::Reserve, pod.scheduler(), StepStatus::Success, began.elapsed());
         let (client, recorder, turns) = (self.client.clone(), self.recorder.clone(), Arc::clone(&self.binds));
-        let recall = Arc::<Recall>::default();
+        let recall = Arc::<BindCancellation>::default();
         let attempt = Attempt {
             client,
             recorder,
@@ -375,7 +375,7 @@ impl Driver {
                 withdrawn.iter().for_each(|other| self.expect(other, None));
                 let now = Instant::now();
                 self.rooms.retain(|_, room| !room.is_over(now));
-                self.rooms.insert(pod.metadata.uid.clone(), Room::new(preemption, now));
+                self.rooms.insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
                 Some(Some(preemption.node.as_str()))
             }
             None if refused.forgets_nomination => {
@@ -408,7 +408,7 @@ impl Driver {
             if let Some(claim) = release
                 && let Err(error) = claims::release(&client, &pod, &claim).await
             {
-                tracing::debug!(pod = pod.metadata.name, claim, %error, "a claim keeps its devices for now");
+                tracing::debug!(pod = pod.metadata.name, claim, %error, "cannot release the claim's devices");
             }
             let all_go = match preemption {
                 Some(preemption) => report::make_room(&client, &recorder, &pod, &preemption).await,

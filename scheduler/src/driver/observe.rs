@@ -1,4 +1,4 @@
-//! From news to the cluster and the queue.
+//! Applies watch events to the cluster state and the scheduling queue.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -1,4 +1,4 @@
-//! What a pod that fits nowhere is told, and what becomes of pods that go for it.
+//! Reports unschedulable pods through status and events, and evicts their preemption victims.
 
 use std::{sync::Arc, time::Duration};
 
@@ -143,7 +143,7 @@ pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &A
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {}
             Err(error) => {
-                tracing::warn!(pod = victim.metadata.name, %error, "cannot evict a pod for one of higher priority");
+                tracing::warn!(pod = victim.metadata.name, %error, "cannot evict a preemption victim");
                 all_go = false;
             }
         }

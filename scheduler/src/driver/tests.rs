@@ -1,4 +1,4 @@
-//! The driver on an API that says always the same.
+//! Tests of the scheduling loop against a stub API with fixed responses.
 #![allow(clippy::unwrap_used)]
 use std::{
     collections::BTreeSet,
@@ -359,7 +359,7 @@ async fn pods_that_share_a_claim_write_it_one_after_another() {
     let client = Client::new(Arc::<Slow>::clone(&api), "test");
     let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "c"}});
     let plan = Devices { share: vec![serde_json::from_value(claim).unwrap()], ..Devices::default() };
-    let (turns, given) = (claims::Turns::default(), claims::Given::default());
+    let (turns, given) = (claims::ClaimLocks::default(), claims::Given::default());
     let pods: Vec<_> = (0..20).map(|number| pod(&format!("p{number}"), json!({}), json!({}))).collect();
     let works = pods.iter().map(|pod| claims::allocate(&client, pod, &plan, &turns, &given));
     assert!(futures::future::join_all(works).await.iter().all(Result::is_ok));

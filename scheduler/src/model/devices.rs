@@ -1,4 +1,4 @@
-//! Devices that nodes offer and pods claim, parsed once per change.
+//! The DRA objects (devices that nodes publish and pods claim), parsed once per change.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -253,13 +253,13 @@ impl ResourceClaim {
 #[serde(default)]
 pub struct ClaimSpec {
     /// Devices.
-    pub devices: Wishes,
+    pub devices: DeviceClaim,
 }
 
 /// Devices that are wanted.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Wishes {
+pub struct DeviceClaim {
     /// One after the other.
     #[serde(deserialize_with = "super::list")]
     pub requests: Vec<Request>,
@@ -278,16 +278,16 @@ pub struct Request {
     /// Its name.
     pub name: String,
     /// Which.
-    pub exactly: Option<Wish>,
+    pub exactly: Option<ExactRequest>,
     /// The first of these that can be had.
     #[serde(deserialize_with = "super::list")]
-    pub first_available: Vec<Wish>,
+    pub first_available: Vec<ExactRequest>,
 }
 
 /// Devices of a kind.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Wish {
+pub struct ExactRequest {
     /// Its name, where it is one of several.
     pub name: String,
     /// Their class.

@@ -1,4 +1,4 @@
-//! What containers ask for of resources that vendors have named, such as `example.com/gpu`.
+//! Container requests for extended resources, such as `example.com/gpu`.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! What the scheduler looks at of the API's objects: projections, parsed once per change.
+//! Projections of API objects to the fields that the scheduler uses, parsed once per change.
 
 pub mod affinity;
 pub mod devices;

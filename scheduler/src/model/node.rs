@@ -1,4 +1,4 @@
-//! A node as the scheduler sees it.
+//! The fields of a Node that the scheduler uses.
 
 use std::collections::BTreeMap;
 

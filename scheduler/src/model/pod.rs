@@ -1,4 +1,4 @@
-//! A pod as the scheduler sees it.
+//! The fields of a Pod that the scheduler uses.
 
 use std::{
     collections::{BTreeSet, HashSet},

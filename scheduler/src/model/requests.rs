@@ -1,4 +1,4 @@
-//! Amounts of resources, as the scheduler adds and compares them.
+//! Resource quantities, in the form in which the scheduler adds and compares them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a pod takes of its node while its resources change. Pure.
+//! The resources that a pod occupies on its node during an in-place resize. Pure.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>
 

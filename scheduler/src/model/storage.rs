@@ -1,4 +1,4 @@
-//! Volumes, claims and classes as the scheduler sees them.
+//! The fields of PersistentVolumes, PersistentVolumeClaims, StorageClasses and CSI objects that the scheduler uses.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 

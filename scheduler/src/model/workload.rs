@@ -1,4 +1,4 @@
-//! What owns, groups and protects pods, as the scheduler sees it.
+//! The fields of Namespaces, workloads and PodDisruptionBudgets that the scheduler uses.
 
 use std::collections::BTreeMap;
 

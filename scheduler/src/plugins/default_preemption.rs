@@ -1,13 +1,13 @@
-//! `DefaultPreemption`: which pods of lower priority go, so that a pod that fits nowhere fits somewhere.
+//! `DefaultPreemption`: selects lower-priority pods to evict so that an unschedulable pod fits on a node.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>
 
 use std::{cmp::Reverse, sync::Arc};
 
 use super::{
-    Refusal,
+    Rejection,
     global::{self, Global},
-    local::{Local, Subject},
+    local::{Local, PodContext},
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -49,10 +49,10 @@ pub enum Outcome {
 /// Looks for victims. `turn` says where the search begins.
 pub fn preempt(
     pod: &Arc<Pod>,
-    subject: &Subject,
+    subject: &PodContext,
     cluster: &Cluster,
     global: &Global<'_>,
-    refused: &[(&NodeInfo, &Local, Refusal)],
+    refused: &[(&NodeInfo, &Local, Rejection)],
     turn: usize,
 ) -> Outcome {
     if let Some(why) = not_eligible(pod, cluster, refused) {
@@ -85,7 +85,7 @@ pub fn on_no_node(pod: &Pod, cluster: &Cluster) -> (String, bool) {
     (message::no_preemption(cluster.len(), std::iter::empty()), true)
 }
 
-fn not_eligible(pod: &Pod, cluster: &Cluster, refused: &[(&NodeInfo, &Local, Refusal)]) -> Option<&'static str> {
+fn not_eligible(pod: &Pod, cluster: &Cluster, refused: &[(&NodeInfo, &Local, Rejection)]) -> Option<&'static str> {
     if pod.spec.never_preempts {
         return Some(NEVER);
     }
@@ -136,13 +136,13 @@ pub fn crowded(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo
 
 /// Why a node will not do once its pods are those of `changed`.
 pub fn refusal(
-    subject: &Subject,
+    subject: &PodContext,
     info: &NodeInfo,
     changed: &NodeInfo,
     cluster: &Cluster,
     local: &Local,
     global: Option<&Global<'_>>,
-) -> Option<Refusal> {
+) -> Option<Rejection> {
     let fresh = Local::of(subject, changed, cluster);
     let Some(global) = global.filter(|_| fresh.refusal.is_none() || !subject.exclusive_claims.is_empty()) else {
         return global::refusal(subject, changed, &fresh, None);
@@ -158,7 +158,7 @@ pub fn refusal(
 /// going would help.
 fn victims(
     pod: &Arc<Pod>,
-    subject: &Subject,
+    subject: &PodContext,
     info: &NodeInfo,
     local: &Local,
     cluster: &Cluster,

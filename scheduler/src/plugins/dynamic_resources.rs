@@ -1,8 +1,8 @@
-//! `DynamicResources`: devices that the pod's claims have, or could get on a node.
+//! `DynamicResources`: checks the devices that the pod's claims have been allocated, or could be allocated on a node.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
-use super::{Refusal, local::Subject};
+use super::{Rejection, local::PodContext};
 use crate::{
     cluster::NodeInfo,
     devices::{
@@ -18,25 +18,25 @@ pub const NAME: &str = "DynamicResources";
 pub const WEIGHT: i64 = 2;
 
 /// Why no node at all will do, if so.
-pub fn before_filters(subject: &Subject) -> Option<Refusal> {
-    subject.devices.as_ref().err().map(|reason| Refusal::unresolvable(NAME, reason.clone()))
+pub fn before_filters(subject: &PodContext) -> Option<Rejection> {
+    subject.devices.as_ref().err().map(|reason| Rejection::unresolvable(NAME, reason.clone()))
 }
 
 /// How good the devices are that the claims would get on a node: the better the earlier their alternatives stand.
 ///
 /// # Errors
 /// The claims' devices cannot be used there, or there are none for them.
-pub fn look(subject: &Subject, info: &NodeInfo) -> Result<i64, Refusal> {
+pub fn look(subject: &PodContext, info: &NodeInfo) -> Result<i64, Rejection> {
     let Some(wanted) = subject.devices.as_ref().ok().filter(|wanted| !wanted.is_nothing()) else { return Ok(0) };
     plan(wanted, &info.node).map(|plan| plan.rank).map_err(|failure| match failure {
-        Failure::Here(reason) => Refusal::unresolvable(NAME, reason),
-        Failure::Everywhere(reason) => Refusal { everywhere: true, ..Refusal::unresolvable(NAME, reason) },
+        Failure::Here(reason) => Rejection::unresolvable(NAME, reason),
+        Failure::Everywhere(reason) => Rejection { everywhere: true, ..Rejection::unresolvable(NAME, reason) },
     })
 }
 
 /// The name of a claim whose devices keep the pod from nodes that would do otherwise, and that nobody else uses: without them
 /// it may get others.
-pub fn useless<'a>(subject: &Subject, mut refused: impl Iterator<Item = (&'a NodeInfo, &'a Refusal)>) -> Option<String> {
+pub fn useless<'a>(subject: &PodContext, mut refused: impl Iterator<Item = (&'a NodeInfo, &'a Rejection)>) -> Option<String> {
     let wanted = subject.devices.as_ref().ok().filter(|wanted| !wanted.allocated.is_empty())?;
     let uid = subject.pod.metadata.uid.as_str();
     let is_own = |claim: &ResourceClaim| claim.status.reserved_for.iter().all(|user| user["uid"] == uid);
@@ -48,7 +48,7 @@ pub fn useless<'a>(subject: &Subject, mut refused: impl Iterator<Item = (&'a Nod
 }
 
 /// What is to be written before the pod can run on the node.
-pub fn prepare(subject: &Subject, info: &NodeInfo) -> Plan {
+pub fn prepare(subject: &PodContext, info: &NodeInfo) -> Plan {
     subject.devices.as_ref().ok().and_then(|wanted| plan(wanted, &info.node).ok()).unwrap_or_default()
 }
 

@@ -1,10 +1,10 @@
-//! What all nodes say together: counts by topology domain.
+//! Cluster-wide plugin state: the counts of all nodes, summed by topology domain.
 
 use ahash::AHashMap;
 
 use super::{
-    Refusal, inter_pod_affinity,
-    local::{Local, Subject},
+    Rejection, inter_pod_affinity,
+    local::{Local, PodContext},
     node_volume_limits, pod_topology_spread, volume_binding, volume_restrictions, volume_zone,
 };
 use crate::{cluster::NodeInfo, model::HOSTNAME};
@@ -48,7 +48,7 @@ pub struct Global<'a> {
 
 impl<'a> Global<'a> {
     /// Adds up what nodes say.
-    pub fn of(subject: &'a Subject, nodes: impl Iterator<Item = (&'a NodeInfo, &'a Local)>) -> Self {
+    pub fn of(subject: &'a PodContext, nodes: impl Iterator<Item = (&'a NodeInfo, &'a Local)>) -> Self {
         let spec = &subject.pod.spec;
         let mut global = Self {
             hard: vec![Domains::default(); subject.hard.len()],
@@ -63,7 +63,7 @@ impl<'a> Global<'a> {
     }
 
     /// Adds what one node says, or with `sign` -1 takes it away; [`Global::settle`] must follow.
-    pub fn add(&mut self, subject: &'a Subject, info: &'a NodeInfo, local: &'a Local, sign: i64) {
+    pub fn add(&mut self, subject: &'a PodContext, info: &'a NodeInfo, local: &'a Local, sign: i64) {
         let labels = &info.node.metadata.labels;
         let value = |key: &str| labels.get(key).map(String::as_str);
         for (domains, counts, constraints, soft) in
@@ -106,14 +106,14 @@ impl<'a> Global<'a> {
     }
 
     /// Makes the sums ready to be asked.
-    pub fn settle(&mut self, subject: &Subject) {
+    pub fn settle(&mut self, subject: &PodContext) {
         self.fewest = pod_topology_spread::fewest(&self.hard, &subject.hard);
     }
 }
 
 /// Why the pod cannot run on a node: what the first plugin says that refuses it, in the order in which Kubernetes asks them.
 /// Without `global` nothing is looked at but the node.
-pub fn refusal(subject: &Subject, info: &NodeInfo, local: &Local, global: Option<&Global<'_>>) -> Option<Refusal> {
+pub fn refusal(subject: &PodContext, info: &NodeInfo, local: &Local, global: Option<&Global<'_>>) -> Option<Rejection> {
     const AFTER_RESTRICTIONS: [&str; 3] = [node_volume_limits::NAME, volume_binding::NAME, volume_zone::NAME];
     let own = local.refusal.as_ref().filter(|own| !AFTER_RESTRICTIONS.contains(&own.plugin)).cloned();
     own.or_else(|| volume_restrictions::check(global?.exclusive))

@@ -1,4 +1,4 @@
-//! `ImageLocality`: nodes that have the pod's images already, unless few nodes do: those would be overrun.
+//! `ImageLocality`: prefers nodes that already have the pod's images, unless few nodes do, which would overload those nodes.
 
 use super::SCORE_MAX;
 use crate::{

@@ -1,11 +1,11 @@
-//! `InterPodAffinity`: near to some pods, away from others, in both directions.
+//! `InterPodAffinity`: pod affinity and anti-affinity, of both the incoming pod and the existing pods.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node/#inter-pod-affinity-and-anti-affinity>
 
 use super::{
-    Refusal, SCORE_MAX,
+    Rejection, SCORE_MAX,
     global::Global,
-    local::{Local, Subject},
+    local::{Local, PodContext},
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -75,30 +75,30 @@ fn add_up(sums: &mut Vec<(String, i64)>, key: &str, amount: i64) {
 }
 
 /// Refuses nodes whose domains the pod must not enter, or that lack what it must be near to.
-pub fn check(global: &Global<'_>, subject: &Subject, info: &NodeInfo) -> Option<Refusal> {
+pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
     let labels = &info.node.metadata.labels;
     let spec = &subject.pod.spec;
     let near = global.affinity.iter().zip(&spec.pod_affinity.required).all(|(sums, term)| {
         labels.get(&term.topology_key).is_some_and(|value| sums.get(value.as_str()).is_some_and(|count| *count > 0))
     });
     if !near && !is_first(global, subject, info) {
-        return Some(Refusal::unresolvable(NAME, "node(s) didn't match pod affinity rules"));
+        return Some(Rejection::unresolvable(NAME, "node(s) didn't match pod affinity rules"));
     }
     let met = global.anti.iter().zip(&spec.pod_anti_affinity.required).any(|(sums, term)| {
         labels.get(&term.topology_key).is_some_and(|value| sums.get(value.as_str()).is_some_and(|count| *count > 0))
     });
     if met {
-        return Some(Refusal::resolvable(NAME, "node(s) didn't match pod anti-affinity rules"));
+        return Some(Rejection::resolvable(NAME, "node(s) didn't match pod anti-affinity rules"));
     }
     let kept_out = global
         .kept_out
         .iter()
         .any(|(key, sums)| labels.get(*key).is_some_and(|value| sums.get(value.as_str()).is_some_and(|count| *count > 0)));
-    kept_out.then(|| Refusal::resolvable(NAME, "node(s) didn't satisfy existing pods anti-affinity rules"))
+    kept_out.then(|| Rejection::resolvable(NAME, "node(s) didn't satisfy existing pods anti-affinity rules"))
 }
 
 /// The first of a group of pods that want to be together may go anywhere.
-fn is_first(global: &Global<'_>, subject: &Subject, info: &NodeInfo) -> bool {
+fn is_first(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> bool {
     let labels = &info.node.metadata.labels;
     let mut terms = subject.pod.spec.pod_affinity.required.iter();
     global.affinity_anywhere == 0 && subject.meets_itself && terms.all(|term| labels.contains_key(&term.topology_key))

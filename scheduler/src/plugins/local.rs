@@ -1,20 +1,20 @@
-//! What one node says to pods of one shape: computed once per change of the node, and re-used by all of them.
+//! The plugin results of one node for one pod shape: computed once per change of the node and reused for all such pods.
 
 use std::sync::Arc;
 
 use super::{
-    Refusal, dynamic_resources, filter, image_locality, inter_pod_affinity, node_affinity, node_declared_features,
+    Rejection, dynamic_resources, filter, image_locality, inter_pod_affinity, node_affinity, node_declared_features,
     node_resources_balanced_allocation, node_resources_fit, pod_topology_spread, taint_toleration, volume_restrictions,
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
-    devices::Wanted,
+    devices::DeviceRequests,
     model::{Pod, affinity::SpreadConstraint},
 };
 
 /// The pod that is to be placed, with what its surroundings make of it.
 #[derive(Clone, Debug)]
-pub struct Subject {
+pub struct PodContext {
     /// The pod.
     pub pod: Arc<Pod>,
     /// Spread constraints that must hold.
@@ -28,10 +28,10 @@ pub struct Subject {
     /// Whether the pod itself meets all of its required affinity terms.
     pub meets_itself: bool,
     /// What it wants of devices, or why no node can do.
-    pub devices: Result<Wanted, String>,
+    pub devices: Result<DeviceRequests, String>,
 }
 
-impl Subject {
+impl PodContext {
     /// A pod amid its surroundings.
     pub fn new(pod: Arc<Pod>, cluster: &Cluster) -> Self {
         let (soft, soft_wants_all) = pod_topology_spread::wishes(&pod, cluster);
@@ -40,7 +40,7 @@ impl Subject {
         let exclusive_claims = exclusive.into_iter().map(str::to_owned).collect();
         let terms = &pod.spec.pod_affinity.required;
         let meets_itself = terms.iter().all(|term| term.matches(&pod, |namespace| cluster.namespace(namespace)));
-        let devices = Wanted::of(&pod, &cluster.devices);
+        let devices = DeviceRequests::of(&pod, &cluster.devices);
         Self { hard, soft, soft_wants_all, exclusive_claims, meets_itself, devices, pod }
     }
 
@@ -71,9 +71,9 @@ pub struct Local {
     /// Generation of the node that this is true of.
     pub generation: u64,
     /// Why the node by itself will not do.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<Rejection>,
     /// The same by those plugins that are asked after the ones that look at the whole cluster.
-    pub late: Option<Refusal>,
+    pub late: Option<Rejection>,
     /// Scores.
     pub scores: Scores,
     /// Matching pods per hard constraint; `None` where the node does not count.
@@ -95,7 +95,7 @@ pub struct Local {
 impl Local {
     /// Looks at a node.
     #[must_use]
-    pub fn of(subject: &Subject, info: &NodeInfo, cluster: &Cluster) -> Self {
+    pub fn of(subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Self {
         let pod = &*subject.pod;
         let mut local = Self { generation: info.generation, refusal: filter(pod, info, cluster), ..Self::default() };
         let mut devices = 0;

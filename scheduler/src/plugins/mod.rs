@@ -1,8 +1,8 @@
-//! The plugins under Kubernetes' names: why a pod cannot run on a node, and how good a node is. All pure.
+//! The filter and score plugins, under their Kubernetes names. All are pure.
 //!
-//! Filters that look at one node alone are in [`FILTERS`], in the order in which they are asked; the first refusal
-//! counts. `PodTopologySpread`, `InterPodAffinity` and part of `VolumeRestrictions` look at the whole cluster: what
-//! each node contributes is computed once per change of the node ([`local`]) and added up ([`global`]).
+//! Filters that examine a single node are in [`FILTERS`], in the order in which they run; the first rejection wins.
+//! `PodTopologySpread`, `InterPodAffinity` and part of `VolumeRestrictions` examine the whole cluster: each node's contribution
+//! is computed once per change of the node ([`local`]) and then summed ([`global`]).
 //! <https://kubernetes.io/docs/reference/scheduling/config/#scheduling-plugins>
 
 pub mod default_preemption;
@@ -35,7 +35,7 @@ pub const SCORE_MAX: i64 = 100;
 
 /// Why not, and whether evicting other pods could help.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     /// Who says so.
     pub plugin: &'static str,
     /// The words; one node may have several.
@@ -46,7 +46,7 @@ pub struct Refusal {
     pub everywhere: bool,
 }
 
-impl Refusal {
+impl Rejection {
     /// One that evictions could lift.
     pub fn resolvable(plugin: &'static str, reason: impl Into<String>) -> Self {
         Self { resolvable: true, ..Self::unresolvable(plugin, reason) }
@@ -59,7 +59,7 @@ impl Refusal {
 }
 
 /// A filter.
-pub type Filter = fn(&Pod, &NodeInfo, &Cluster) -> Option<Refusal>;
+pub type Filter = fn(&Pod, &NodeInfo, &Cluster) -> Option<Rejection>;
 
 /// The filters of one node, in the order in which they are asked.
 pub const FILTERS: [Filter; 10] = [
@@ -76,7 +76,7 @@ pub const FILTERS: [Filter; 10] = [
 ];
 
 /// The first refusal of a node's own filters.
-pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     FILTERS.iter().find_map(|filter| filter(pod, info, cluster))
 }
 

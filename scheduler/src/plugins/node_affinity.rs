@@ -2,7 +2,7 @@
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node/#node-affinity>
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -14,14 +14,14 @@ pub const NAME: &str = "NodeAffinity";
 pub const WEIGHT: i64 = 2;
 
 /// Why no node at all will do, if so.
-pub fn before_filters(pod: &Pod) -> Option<Refusal> {
+pub fn before_filters(pod: &Pod) -> Option<Rejection> {
     let names = pod.spec.node_affinity.names()?;
-    names.is_empty().then(|| Refusal::unresolvable(NAME, "pod affinity terms conflict"))
+    names.is_empty().then(|| Rejection::unresolvable(NAME, "pod affinity terms conflict"))
 }
 
 /// Refuses nodes that the pod does not select.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
-    (!pod.selects(&info.node)).then(|| Refusal::unresolvable(NAME, "node(s) didn't match Pod's node affinity/selector"))
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
+    (!pod.selects(&info.node)).then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's node affinity/selector"))
 }
 
 /// Weights of the preferences that the node meets.

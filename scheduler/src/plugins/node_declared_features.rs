@@ -1,7 +1,7 @@
-//! `NodeDeclaredFeatures`: nodes that say that they can do what a pod needs beyond the usual.
+//! `NodeDeclaredFeatures`: requires that a node declares the optional features that the pod needs.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-declared-features/>
 
-use super::Refusal;
+use super::Rejection;
 use crate::model::{Node, Pod};
 
 /// Name.
@@ -13,8 +13,8 @@ pub fn suits(pod: &Pod, node: &Node) -> bool {
 }
 
 /// Refuses nodes that lack something.
-pub fn filter(pod: &Pod, node: &Node) -> Option<Refusal> {
-    (!suits(pod, node)).then(|| Refusal::unresolvable(NAME, "node(s) didn't match Pod's required features"))
+pub fn filter(pod: &Pod, node: &Node) -> Option<Rejection> {
+    (!suits(pod, node)).then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's required features"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! `NodeName`: a pod that names its node.
+//! `NodeName`: restricts a pod that sets `spec.nodeName` to that node.
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -10,7 +10,7 @@ use crate::{
 pub const NAME: &str = "NodeName";
 
 /// Refuses all other nodes.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     let other = !pod.spec.node_name.is_empty() && pod.spec.node_name != info.name();
-    other.then(|| Refusal::unresolvable(NAME, "node(s) didn't match the requested node name"))
+    other.then(|| Rejection::unresolvable(NAME, "node(s) didn't match the requested node name"))
 }

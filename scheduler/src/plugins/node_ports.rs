@@ -1,8 +1,8 @@
-//! `NodePorts`: ports of the node that are taken.
+//! `NodePorts`: rejects nodes on which a requested host port is in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::{Pod, pod::HostPort},
@@ -12,7 +12,7 @@ use crate::{
 pub const NAME: &str = "NodePorts";
 
 /// Refuses nodes where one of the pod's ports is taken: same number and protocol, and one address or all.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.host_ports.is_empty() || info.with_ports == 0 {
         return None;
     }
@@ -27,5 +27,5 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal>
             port.address == HostPort::ALL || addresses.contains(HostPort::ALL) || addresses.contains(port.address.as_str())
         })
     });
-    meets.then(|| Refusal::resolvable(NAME, "node(s) didn't have free ports for the requested pod ports"))
+    meets.then(|| Rejection::resolvable(NAME, "node(s) didn't have free ports for the requested pod ports"))
 }

@@ -1,4 +1,4 @@
-//! `NodeResourcesBalancedAllocation`: the more evenly CPU and memory are taken the better.
+//! `NodeResourcesBalancedAllocation`: prefers nodes on which CPU and memory are allocated evenly.
 
 use super::SCORE_MAX;
 use crate::{cluster::NodeInfo, model::Pod};

@@ -1,6 +1,6 @@
-//! `NodeResourcesFit`: what a pod asks for must be free; the emptier the node the better.
+//! `NodeResourcesFit`: requires free capacity for the pod's requests, and prefers the least allocated nodes.
 
-use super::{Refusal, SCORE_MAX};
+use super::{Rejection, SCORE_MAX};
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -13,7 +13,7 @@ pub const WEIGHT: i64 = 1;
 
 /// Refuses nodes that have too little of something; each lack is named. Of a resource that a node has none of by itself, but for
 /// which devices stand, `DynamicResources` knows more.
-pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let mut reasons = Vec::new();
     let mut resolvable = true;
     let (wanted, all, taken) = (&pod.spec.requests, &info.node.status.allocatable, &info.requested);
@@ -36,7 +36,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> 
             check(name, *amount, all, taken.other(name));
         }
     }
-    (!reasons.is_empty()).then_some(Refusal { plugin: NAME, reasons, resolvable, everywhere: false })
+    (!reasons.is_empty()).then_some(Rejection { plugin: NAME, reasons, resolvable, everywhere: false })
 }
 
 /// `LeastAllocated`: the mean of the parts of CPU and memory that stay free.

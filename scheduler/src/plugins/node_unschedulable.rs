@@ -1,10 +1,10 @@
-//! `NodeUnschedulable`: nodes that an administrator closed.
+//! `NodeUnschedulable`: rejects cordoned nodes.
 
 use std::sync::LazyLock;
 
 use kontiki_api::taint::{NO_SCHEDULE, Taint};
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -16,7 +16,7 @@ pub const NAME: &str = "NodeUnschedulable";
 static TAINT: LazyLock<Taint> = LazyLock::new(|| Taint::new("node.kubernetes.io/unschedulable", NO_SCHEDULE));
 
 /// Refuses closed nodes, but for pods that tolerate it.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     let refused = info.node.spec.unschedulable && !pod.tolerates(&TAINT);
-    refused.then(|| Refusal::unresolvable(NAME, "node(s) were unschedulable"))
+    refused.then(|| Rejection::unresolvable(NAME, "node(s) were unschedulable"))
 }

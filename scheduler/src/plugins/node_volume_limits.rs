@@ -1,8 +1,8 @@
-//! `NodeVolumeLimits`: a CSI driver takes so many volumes on one node.
+//! `NodeVolumeLimits`: enforces each CSI driver's limit on volumes per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -25,7 +25,7 @@ fn volumes<'a>(pod: &'a Pod, cluster: &'a Cluster) -> impl Iterator<Item = (&'a 
 }
 
 /// Refuses nodes that would have more volumes of a driver than it takes.
-pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.claims.is_empty() {
         return None;
     }
@@ -49,7 +49,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> 
         let limit = limits.get(*driver).and_then(|limit| usize::try_from(*limit).ok());
         limit.is_some_and(|limit| there.get(*driver).is_some_and(|volumes| volumes.len() > limit))
     };
-    fresh.iter().any(full).then(|| Refusal::resolvable(NAME, "node(s) exceed max volume count"))
+    fresh.iter().any(full).then(|| Rejection::resolvable(NAME, "node(s) exceed max volume count"))
 }
 
 #[cfg(test)]

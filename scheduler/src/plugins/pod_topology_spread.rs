@@ -1,4 +1,4 @@
-//! `PodTopologySpread`: pods evenly over hosts, zones or whatever label divides nodes into domains.
+//! `PodTopologySpread`: spreads pods evenly over hosts, zones or any other topology domains defined by a node label.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
 
@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use kontiki_api::selector::{LabelSelector, Requirement};
 
 use super::{
-    Refusal, SCORE_MAX,
+    Rejection, SCORE_MAX,
     global::{Domains, Global},
-    local::{Local, Subject},
+    local::{Local, PodContext},
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -86,24 +86,24 @@ pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<
 }
 
 /// Refuses nodes that would make a domain too full.
-pub fn check(global: &Global<'_>, subject: &Subject, info: &NodeInfo) -> Option<Refusal> {
+pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
     const REASON: &str = "node(s) didn't match pod topology spread constraints";
     for (index, constraint) in subject.hard.iter().enumerate() {
         let Some(value) = info.node.metadata.labels.get(&constraint.topology_key) else {
-            return Some(Refusal::unresolvable(NAME, format!("{REASON} (missing required label)")));
+            return Some(Rejection::unresolvable(NAME, format!("{REASON} (missing required label)")));
         };
         let there = global.hard[index].get(value.as_str()).map_or(0, |domain| domain.pods);
         let own = i64::from(constraint.selector.matches(&subject.pod.metadata.labels));
         // Where no node counts there is no fewest, and no skew.
         if there.saturating_add(own).saturating_sub(global.fewest[index]) > constraint.max_skew {
-            return Some(Refusal::resolvable(NAME, REASON));
+            return Some(Rejection::resolvable(NAME, REASON));
         }
     }
     None
 }
 
 /// Scores of nodes that fit: the emptier their domains the better.
-pub fn scores(global: &Global<'_>, subject: &Subject, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
+pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
     if subject.soft.is_empty() {
         return None;
     }

@@ -1,8 +1,8 @@
-//! `TaintToleration`: taints that a pod does not tolerate.
+//! `TaintToleration`: filters and scores nodes by the taints that the pod does not tolerate.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/>
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -14,8 +14,8 @@ pub const NAME: &str = "TaintToleration";
 pub const WEIGHT: i64 = 3;
 
 /// Refuses nodes with a hard taint that is not tolerated.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
-    pod.untolerated(&info.node).map(|_| Refusal::unresolvable(NAME, "node(s) had untolerated taint(s)"))
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
+    pod.untolerated(&info.node).map(|_| Rejection::unresolvable(NAME, "node(s) had untolerated taint(s)"))
 }
 
 /// Soft taints that are not tolerated: the fewer the better.

@@ -1,10 +1,10 @@
-//! `VolumeBinding`: volumes that a node must reach, find or have made for it.
+//! `VolumeBinding`: checks that a node can reach the pod's bound volumes, and that the others can be found or provisioned.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/storage-classes/#volume-binding-mode>
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::{
@@ -36,8 +36,8 @@ impl Plan {
 }
 
 /// Why no node at all will do, if so.
-pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Refusal> {
-    let refuse = |reason: String| Some(Refusal::unresolvable(NAME, reason));
+pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
+    let refuse = |reason: String| Some(Rejection::unresolvable(NAME, reason));
     let Meta { name: pod_name, namespace, uid, .. } = &pod.metadata;
     for name in &pod.spec.claims {
         let is_own = pod.spec.own_claims.contains(name);
@@ -72,11 +72,11 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Refusal> {
 }
 
 /// Refuses nodes that do not reach a volume, or for which there is none.
-pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.claims.is_empty() {
         return None;
     }
-    plan(pod, info, cluster).err().map(|reasons| Refusal { plugin: NAME, reasons, resolvable: false, everywhere: false })
+    plan(pod, info, cluster).err().map(|reasons| Rejection { plugin: NAME, reasons, resolvable: false, everywhere: false })
 }
 
 /// What is to be done before the pod can run on the node, or why it cannot.

@@ -1,6 +1,6 @@
-//! `VolumeRestrictions`: disks that only one node may have, claims that only one pod may use.
+//! `VolumeRestrictions`: rejects conflicting use of exclusive disks and of `ReadWriteOncePod` claims.
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::{Pod, pod::Disk},
@@ -15,20 +15,20 @@ fn conflicts(own: &Disk, other: &Disk) -> bool {
 }
 
 /// Why no node at all will do, if so.
-pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Refusal> {
+pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let mut named = pod.spec.claims.iter().filter(|name| !pod.spec.own_claims.contains(*name));
     let missing = named.find(|name| cluster.claim(&pod.metadata.namespace, name).is_none())?;
-    Some(Refusal::unresolvable(NAME, format!("persistentvolumeclaim {missing:?} not found")))
+    Some(Rejection::unresolvable(NAME, format!("persistentvolumeclaim {missing:?} not found")))
 }
 
 /// Refuses nodes where another pod has one of the pod's disks.
-pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.disks.is_empty() {
         return None;
     }
     let mut there = info.pods.iter().flat_map(|other| &other.spec.disks);
     let taken = there.any(|other| pod.spec.disks.iter().any(|own| conflicts(own, other)));
-    taken.then(|| Refusal::resolvable(NAME, "node(s) had no available disk"))
+    taken.then(|| Rejection::resolvable(NAME, "node(s) had no available disk"))
 }
 
 /// Claims of the pod that one pod alone may use.
@@ -48,8 +48,8 @@ pub fn uses(claims: &[&str], namespace: &str, info: &NodeInfo) -> i64 {
 }
 
 /// Refuses every node while some pod uses such a claim.
-pub fn check(uses: i64) -> Option<Refusal> {
+pub fn check(uses: i64) -> Option<Rejection> {
     const REASON: &str =
         "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
-    (uses > 0).then(|| Refusal::resolvable(NAME, REASON))
+    (uses > 0).then(|| Rejection::resolvable(NAME, REASON))
 }

@@ -1,6 +1,6 @@
-//! `VolumeZone`: volumes that carry the label of a zone or region.
+//! `VolumeZone`: requires that a node matches the zone and region labels of the pod's volumes.
 
-use super::Refusal;
+use super::Rejection;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
@@ -18,15 +18,15 @@ const LABELS: [(&str, &str); 4] = [
 ];
 
 /// Why no node at all will do, if so.
-pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Refusal> {
+pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let mut volumes = claims.map(|claim| &claim.volume_name).filter(|name| !name.is_empty());
     let missing = volumes.find(|name| !cluster.volumes.contains_key(*name))?;
-    Some(Refusal::unresolvable(NAME, format!("persistentvolume {missing:?} not found")))
+    Some(Rejection::unresolvable(NAME, format!("persistentvolume {missing:?} not found")))
 }
 
 /// Refuses nodes of another zone or region than one of the pod's volumes.
-pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> {
+pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let labels = &info.node.metadata.labels;
     if pod.spec.claims.is_empty() || !LABELS.iter().any(|(label, _)| labels.contains_key(*label)) {
         return None;
@@ -42,7 +42,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Refusal> 
             }
             let own = labels.get(label).or_else(|| labels.get(newer));
             if !own.is_some_and(|own| values.any(|one| one == own)) {
-                return Some(Refusal::unresolvable(NAME, "node(s) had no available volume zone"));
+                return Some(Rejection::unresolvable(NAME, "node(s) had no available volume zone"));
             }
         }
     }

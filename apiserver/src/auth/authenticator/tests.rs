@@ -1,4 +1,4 @@
-//! Users by certificate, by token and by nothing.
+//! Tests of certificate, token and anonymous authentication.
 #![allow(clippy::unwrap_used)]
 use std::collections::BTreeMap;
 

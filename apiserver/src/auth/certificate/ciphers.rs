@@ -1,5 +1,5 @@
-//! Which cipher a connection gets: as from kube-apiserver, AES with 128 bits, which costs a sixth less than the one that most libraries
-//! name first; unless the client begins with `ChaCha20`, as those do whose processors have no instructions for AES.
+//! Cipher suite selection. Like kube-apiserver, prefers AES-128, which costs a sixth less than the suite that most libraries list
+//! first. The exception is a client that lists `ChaCha20` first, as clients do on CPUs without AES instructions.
 
 use std::sync::Arc;
 

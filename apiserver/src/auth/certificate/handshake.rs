@@ -1,4 +1,4 @@
-//! What the handshake asks of a client's certificate: that the client has its key.
+//! The client certificate verifier of the TLS handshake. It only checks that the client holds the certificate's private key.
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
@@ -9,18 +9,18 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::authority::Authority;
+use super::ca::CaBundle;
 
 /// Takes every certificate.
 #[derive(Debug)]
 pub(super) struct Handshake {
     /// Whom clients are told of.
-    known: Authority,
+    known: CaBundle,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Handshake {
-    pub(super) fn new(known: Authority, provider: &CryptoProvider) -> Self {
+    pub(super) fn new(known: CaBundle, provider: &CryptoProvider) -> Self {
         Self { known, algorithms: provider.signature_verification_algorithms }
     }
 }

@@ -1,14 +1,14 @@
-//! Client certificates, and the TLS configuration that asks for them.
+//! Client certificate authentication, and the TLS configuration that requests certificates.
 //!
-//! The handshake takes whatever certificate a client has the key of, as kube-apiserver's does: one that is no good is answered
-//! with a Status, and a token beside it still counts. Afterwards the client CA decides whether it names a user (CN is the
-//! name, each O a group), and another authority whether it is a front proxy's.
+//! As in kube-apiserver, the handshake accepts any certificate whose private key the client holds: an invalid certificate gets
+//! a Status response, and a token sent with it still authenticates. After the handshake, the client CA decides whether the
+//! certificate identifies a user (CN is the name, each O a group), and the front proxy CA whether it identifies a front proxy.
 
-mod authority;
-mod by_name;
+mod ca;
 mod ciphers;
-mod followed;
 mod handshake;
+mod reload;
+mod sni;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -21,10 +21,10 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-pub use self::by_name::{ByName, Named};
 pub use self::ciphers::accept;
-pub use self::followed::{AuthorityFiles, Followed, Serving};
-use self::{authority::Authority, handshake::Handshake};
+pub use self::reload::{AuthorityFiles, Followed, Serving};
+pub use self::sni::{ByName, Named};
+use self::{ca::CaBundle, handshake::Handshake};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
 
 /// Attribute of a subject that is the user's UID.
@@ -60,11 +60,11 @@ pub struct Tls {
 
 /// Sorts clients by who has signed their certificates.
 #[derive(Clone)]
-pub struct Clients(Arc<Authorities>);
+pub struct Clients(Arc<TrustedCas>);
 
-struct Authorities {
-    users: Option<Authority>,
-    front_proxy: Option<(Authority, Arc<FrontProxy>)>,
+struct TrustedCas {
+    users: Option<CaBundle>,
+    front_proxy: Option<(CaBundle, Arc<FrontProxy>)>,
 }
 
 /// Who is at the other end of a connection.
@@ -94,7 +94,7 @@ pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>,
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
-    let authority = |pem: Option<&[u8]>| pem.map(|pem| Authority::new(&[pem], &provider)).transpose();
+    let authority = |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
     let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Clients are told of both authorities, for they choose their certificates by that.
     let both: Vec<&[u8]> = users.into_iter().chain(proxies).collect();
@@ -102,12 +102,12 @@ pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>,
     let builder = if both.is_empty() {
         builder.with_no_client_auth()
     } else {
-        builder.with_client_cert_verifier(Arc::new(Handshake::new(Authority::new(&both, &provider)?, &provider)))
+        builder.with_client_cert_verifier(Arc::new(Handshake::new(CaBundle::new(&both, &provider)?, &provider)))
     };
     let mut config = builder.with_cert_resolver(Arc::clone(&serving.resolver));
     config.ignore_client_order = true;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let authorities = Authorities { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
+    let authorities = TrustedCas { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
     Ok(Tls {
         config: Arc::new(config),
         clients: Clients(Arc::new(authorities)),

@@ -1,4 +1,5 @@
-//! Whom certificates name, and what the handshake takes: authorities and certificates made here, and one that openssl made.
+//! Tests of the users that certificates map to and of what the handshake accepts, with generated CAs and certificates and one
+//! certificate created by openssl.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::aggregation::Trust;

@@ -1,6 +1,6 @@
-//! The file that `--authentication-config` names: an AuthenticationConfiguration, checked by Kubernetes' rules. Pure.
+//! Parses and validates the AuthenticationConfiguration file of `--authentication-config` by Kubernetes' rules. Pure.
 //!
-//! In: bytes. Out: issuers of users' tokens and who may come without one, or every mistake at once.
+//! In: bytes. Out: the JWT issuers and the anonymous access settings, or all validation errors at once.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#using-authentication-configuration>
 
 use std::{
@@ -14,8 +14,8 @@ use serde_json::json;
 
 use super::{
     file::{ClaimRule, Extra, File, IssuerFields, Jwt, Mapping, UserRule},
-    followed::ConfigurationFile,
     issuer::{ALGORITHMS, Issuer, Rule, Source, document, url_mistake},
+    reload::ConfigurationFile,
 };
 use crate::{
     auth::user::Anonymous,
@@ -142,7 +142,7 @@ impl Reader<'_> {
             self.required(&format!("{mappings}.username"), "claim or expression is required");
         }
         if let Some(prefix) = &jwt.claim_mappings.uid.prefix {
-            self.invalid(&format!("{mappings}.uid.prefix"), prefix, "nothing is put before a UID");
+            self.invalid(&format!("{mappings}.uid.prefix"), prefix, "a UID cannot have a prefix");
         }
         self.check_mail(&mappings, &jwt);
         let user_rules = self.user_rules(&format!("{at}.userValidationRules"), &jwt.user_validation_rules);
@@ -202,7 +202,10 @@ impl Reader<'_> {
             self.invalid(&format!("{at}.certificateAuthority"), "<omitted>", why);
         }
         if !issuer.egress_selector_type.is_empty() {
-            self.errors.push(FieldError::forbidden(format!("{at}.egressSelectorType"), "issuers are asked directly"));
+            self.errors.push(FieldError::forbidden(
+                format!("{at}.egressSelectorType"),
+                "not supported: the server connects to issuers directly",
+            ));
         }
     }
 

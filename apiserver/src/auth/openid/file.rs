@@ -1,4 +1,4 @@
-//! Fields of an AuthenticationConfiguration, as `apiserver.config.k8s.io` has them.
+//! The fields of an AuthenticationConfiguration, as defined by `apiserver.config.k8s.io`.
 
 use serde::Deserialize;
 

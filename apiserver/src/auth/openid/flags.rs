@@ -1,4 +1,4 @@
-//! An issuer as kube-apiserver's `--oidc-*` flags describe one. Pure.
+//! Builds an issuer from kube-apiserver's `--oidc-*` flags. Pure.
 
 use super::issuer::{ALGORITHMS, Issuer, Source, document, url_mistake};
 
@@ -51,7 +51,7 @@ impl Issuer {
         for claim in &settings.required_claims {
             match claim.split_once('=') {
                 Some((name, value)) => required.push((name.to_owned(), value.to_owned())),
-                None => mistakes.push(format!("--oidc-required-claim {claim:?}: a claim is KEY=VALUE")),
+                None => mistakes.push(format!("--oidc-required-claim {claim:?}: expected KEY=VALUE")),
             }
         }
         if !mistakes.is_empty() {

@@ -1,4 +1,4 @@
-//! An issuer of tokens, and what its tokens say about a user. Pure.
+//! An OIDC issuer: validates the claims of its tokens and maps them to a user. Pure.
 
 use std::collections::BTreeMap;
 
@@ -196,7 +196,7 @@ fn variable(name: &str, value: &Value) -> BTreeMap<String, CelValue> {
 
 fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> Result<Value, String> {
     let value = program.evaluate(variables, &mut Budget::new(Budget::PER_OBJECT)).map_err(|error| error.to_string())?;
-    to_json(&value).ok_or_else(|| "the expression's value is none that JSON has".to_owned())
+    to_json(&value).ok_or_else(|| "the expression's value cannot be converted to JSON".to_owned())
 }
 
 fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> Result<(), String> {

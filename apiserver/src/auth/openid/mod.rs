@@ -1,14 +1,14 @@
-//! Users of OpenID Connect: an issuer elsewhere signs their tokens.
+//! OpenID Connect (OIDC) authentication: user tokens signed by an external issuer.
 //!
-//! In: an [`Issuer`], and tokens. Out: users. The issuer's keys are fetched when somebody shows the first token, and again when one
-//! names a key that is not known; what a token means is decided by [`issuer`], purely.
+//! In: an [`Issuer`] and tokens. Out: users. The issuer's keys are fetched when the first token is presented, and again when a
+//! token names an unknown key. The pure [`issuer`] module interprets the claims.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#openid-connect-tokens>
 
 mod configuration;
 mod file;
 mod flags;
-mod followed;
 mod issuer;
+mod reload;
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::{
     configuration::{ConfigError, Users},
     flags::Settings,
-    followed::{ConfigurationFile, Issuers},
     issuer::Issuer,
+    reload::{ConfigurationFile, Issuers},
 };
 use super::{
     UserInfo,
@@ -78,7 +78,7 @@ impl OpenId {
 
     async fn follow(&self, pause: Duration) {
         while let Err(error) = self.place().await {
-            tracing::warn!(issuer = self.issuer.url, error, "cannot find an issuer of users' tokens; trying again");
+            tracing::warn!(issuer = self.issuer.url, error, "OIDC discovery failed; retrying");
             tokio::time::sleep(PAUSE).await;
         }
         self.is_found.send_replace(true);
@@ -90,7 +90,7 @@ impl OpenId {
                     REFRESH
                 }
                 Err(error) => {
-                    tracing::warn!(issuer = self.issuer.url, error, "cannot fetch the keys of users' tokens; trying again");
+                    tracing::warn!(issuer = self.issuer.url, error, "cannot fetch the OIDC signing keys; retrying");
                     PAUSE
                 }
             };
@@ -109,9 +109,9 @@ impl OpenId {
     async fn place(&self) -> Result<String, String> {
         let document = self.get(&self.issuer.document).await?;
         if document["issuer"] != self.issuer.url.as_str() {
-            return Err(format!("the issuer calls itself {}", document["issuer"]));
+            return Err(format!("the discovery document names a different issuer: {}", document["issuer"]));
         }
-        let place = document["jwks_uri"].as_str().ok_or("the issuer does not say where its keys are")?;
+        let place = document["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
         Ok(place.to_owned())
     }
 

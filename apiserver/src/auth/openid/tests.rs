@@ -1,4 +1,4 @@
-//! An issuer over TLS on loopback, and tokens that it has signed or not.
+//! Tests with an OIDC issuer served over TLS on loopback, and tokens that it did or did not sign.
 #![allow(clippy::unwrap_used)]
 
 use http::StatusCode;

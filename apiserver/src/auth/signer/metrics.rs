@@ -1,4 +1,4 @@
-//! What is counted of a signer outside, under kube-apiserver's names.
+//! External JWT signer metrics, under kube-apiserver's names.
 
 use std::{
     sync::atomic::AtomicU64,
@@ -47,11 +47,11 @@ impl Metrics {
     /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_externaljwt_{name}");
-        registry.register(name("request_duration_seconds"), "Time that calls of the signer took", self.seconds.clone());
-        registry.register(name("sign_request"), "Tokens that were to be signed", self.signed.clone());
-        registry.register(name("fetch_keys_request"), "Times that its keys were asked for", self.fetched.clone());
-        registry.register(name("fetch_keys_success_timestamp"), "When it last gave them", self.last.clone());
-        registry.register(name("fetch_keys_data_timestamp"), "When it had heard of them itself", self.data.clone());
+        registry.register(name("request_duration_seconds"), "Latency of calls to the external JWT signer", self.seconds.clone());
+        registry.register(name("sign_request"), "Attempts to sign a token", self.signed.clone());
+        registry.register(name("fetch_keys_request"), "Attempts to fetch the signer's keys", self.fetched.clone());
+        registry.register(name("fetch_keys_success_timestamp"), "Time of the last successful key fetch", self.last.clone());
+        registry.register(name("fetch_keys_data_timestamp"), "Time at which the signer last loaded its keys", self.data.clone());
     }
 
     /// The signer was called.

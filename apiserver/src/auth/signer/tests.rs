@@ -1,4 +1,4 @@
-//! A signer as users see it: a program on a socket of this process.
+//! End-to-end tests of the external JWT signer, with a signer on a Unix socket in the test process.
 #![allow(clippy::unwrap_used)]
 
 use http::Method;

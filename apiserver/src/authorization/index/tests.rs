@@ -1,4 +1,4 @@
-//! Who may do what by which role.
+//! Tests of the permissions that roles and bindings grant.
 use super::*;
 use serde_json::json;
 

@@ -1,7 +1,7 @@
-//! What each node's pods refer to, kept up with one change at a time.
+//! The graph of objects that each node's pods reference, updated one change at a time.
 //!
-//! A pod counts once it is bound to a node; it leads from its node to its account, secrets, config maps and claims; a
-//! claim leads on to its volume, and a volume to the secrets that mounting it needs.
+//! A pod is added once it is bound to a node. It links the node to its ServiceAccount, Secrets, ConfigMaps and claims; a claim
+//! links to its volume, and a volume to the Secrets needed to mount it.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,7 +1,7 @@
-//! The Node authorizer: a node reads what its pods name, and nothing else.
+//! The Node authorizer: a node may read only the objects that its pods reference.
 //!
-//! In: the [`Graph`] of what each node's pods refer to, and a request of a node. Out: allowed, or why not, in Kubernetes'
-//! words. What is not subdivided by object is allowed by the rules of the role `system:node`, which nobody is bound to.
+//! In: the [`Graph`] of those references, and a request from a node. Out: allowed, or the reason for denial in Kubernetes'
+//! wording. Resources that are not restricted per object follow the rules of the `system:node` role, which has no subjects.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/node/>
 
 mod graph;

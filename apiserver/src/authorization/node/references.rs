@@ -1,4 +1,4 @@
-//! What a pod and a volume refer to, read off their JSON.
+//! Extracts the objects that a pod or a volume references from its JSON.
 
 use kontiki_api::object::Pointer;
 use serde_json::Value;

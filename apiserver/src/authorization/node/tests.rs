@@ -1,4 +1,4 @@
-//! What leads to a node, and what does not.
+//! Tests of which objects a node may and may not access.
 use kontiki_api::selector::FieldSelector;
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Windows, snapshots, and who hears of what.
+//! Tests of event windows, snapshots and event delivery to watchers.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::{cache::decode_object, encryption::Encryption};

@@ -1,4 +1,4 @@
-//! What a change of a definition means to those who use its objects, and what they are refused.
+//! Tests of how a CRD update affects clients of its objects, and of the requests that are rejected.
 
 use std::sync::Arc;
 

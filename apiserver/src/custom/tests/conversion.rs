@@ -1,4 +1,4 @@
-//! Versions that a webhook makes, and how often it is asked for them.
+//! Tests of webhook conversion, including how often the webhook is called.
 
 use std::sync::{
     Arc,

@@ -1,5 +1,5 @@
-//! A value in its envelope: encrypted with a key of its own, beside the seed that leads to the key, which only a plugin
-//! can decrypt. Pure but for nonces.
+//! The KMS v2 envelope: a value encrypted with its own key, stored with the seed from which that key is derived. Only the KMS
+//! plugin can decrypt the seed. Pure except for nonces.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/kms-provider/>
 

@@ -1,4 +1,4 @@
-//! What is counted of plugins, under kube-apiserver's names.
+//! KMS plugin metrics, under kube-apiserver's names.
 
 use std::time::Duration;
 
@@ -62,10 +62,10 @@ impl Metrics {
     /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_envelope_encryption_{name}");
-        registry.register(name("kms_operations_latency_seconds"), "Time that calls of plugins took", self.seconds.clone());
-        registry.register(name("invalid_key_id_from_status"), "Keys without a proper name", self.wrong_keys.clone());
-        registry.register(name("dek_source_cache_size"), "Decrypted seeds that are remembered", self.sources.clone());
-        let help = "When a plugin last named its key";
+        registry.register(name("kms_operations_latency_seconds"), "Latency of calls to KMS plugins", self.seconds.clone());
+        registry.register(name("invalid_key_id_from_status"), "Invalid key IDs returned by Status", self.wrong_keys.clone());
+        registry.register(name("dek_source_cache_size"), "Decrypted DEK sources in the cache", self.sources.clone());
+        let help = "Time at which a KMS plugin's Status last returned the key ID";
         registry.register(name("key_id_hash_status_last_timestamp_seconds"), help, self.keys.clone());
     }
 

@@ -1,8 +1,8 @@
-//! Encryption by a key management service: a plugin on this machine keeps the key, this server encrypts with seeds that
-//! only the plugin can decrypt.
+//! The key management service (KMS) provider: a local plugin holds the key, and this server encrypts with seeds that only the
+//! plugin can decrypt.
 //!
-//! In: values, and what the plugin says of itself. Out: Kubernetes' envelopes, version 2. One seed serves all values until
-//! the plugin names another key; a plugin that is silent for too long ends writes, never reads of what is known already.
+//! In: values, and the plugin's status. Out: Kubernetes KMS v2 envelopes. One seed is used for all values until the plugin
+//! reports another key. If the plugin is unresponsive for too long, writes fail; reads with cached seeds keep working.
 //! <https://kubernetes.io/docs/tasks/administer-cluster/kms-provider/>
 
 mod envelope;
@@ -94,7 +94,7 @@ impl Service {
     pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, String> {
         let object = envelope::decode(stored.clone())?;
         let known = self.seeds.lock().get(&envelope::source_id(&object));
-        let key = known.ok_or("failed to decrypt DEK, error: it was not asked for")??;
+        let key = known.ok_or("failed to decrypt DEK, error: the DEK source is not in the cache")??;
         let value = key.decrypt(&object.encrypted_data, place)?.into();
         let differs = |current: &Current| {
             let now = &current.envelope;
@@ -207,7 +207,7 @@ impl Service {
                 let Some(service) = service.upgrade() else { return };
                 let checked = service.check(&metrics).await;
                 if let Err(error) = &checked {
-                    tracing::warn!(provider = service.name(), error, "a key management service is not well");
+                    tracing::warn!(provider = service.name(), error, "KMS provider is unhealthy");
                 }
                 let is_well = checked.is_ok();
                 if is_well && service.seeds.lock().try_again(Instant::now(), !was_well) {

@@ -1,4 +1,4 @@
-//! The way to a plugin: gRPC over a Unix socket, a deadline for each call, and what is counted of them.
+//! The KMS plugin client: gRPC over a Unix socket, with a deadline and metrics for each call.
 
 use std::{
     path::PathBuf,

@@ -1,7 +1,7 @@
-//! Seeds that plugins have decrypted, and those that they could not. Pure, time included.
+//! Cache of the seeds that a plugin has decrypted or failed to decrypt. Pure; time is an argument.
 //!
-//! A seed that could not be decrypted is not asked for with each value that needs it: all such are tried again together,
-//! at once when the plugin has recovered, else less and less often.
+//! A failed seed is not retried for each value that needs it. All failed seeds are retried together: immediately when the plugin
+//! recovers, otherwise with increasing backoff.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,4 @@
-//! Key management services as users see them, with a plugin on a socket of this process.
+//! End-to-end tests of the KMS provider, with a plugin on a Unix socket in the test process.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};

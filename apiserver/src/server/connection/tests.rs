@@ -1,4 +1,4 @@
-//! What clients meet before anything is asked of the API.
+//! Tests of the connection handling that precedes any API request.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStre
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let (calls, leaving) = (Turns::default(), CancellationToken::new());
-    tokio::spawn(converse(near, Conversation { server, client, address: None, calls, leaving }, patience));
+    tokio::spawn(converse(near, Session { server, client, address: None, calls, leaving }, patience));
     far
 }
 

@@ -1,6 +1,6 @@
-//! Authorities of clients are read again when their files change: whoever adds one before another ends starts no server again.
+//! Reloads the client CAs when their files change, so that adding a CA before another one expires needs no restart.
 //!
-//! In: the files. Out: how the next connection is taken. A file that is no good changes nothing.
+//! In: the CA files. Out: the TLS configuration for the next connection. An invalid file changes nothing.
 
 use std::{
     path::{Path, PathBuf},
@@ -83,13 +83,13 @@ impl Followed {
             let path = self.files.users.as_deref().map(|path| tracing::field::display(path.display()));
             match self.files.tls(&self.serving) {
                 Ok(tls) => {
-                    tracing::info!(path, "read the authorities of clients again: their files have changed");
+                    tracing::info!(path, "reloaded the client CAs because their files changed");
                     last.tls = tls;
                 }
                 Err(error) => tracing::warn!(
                     path,
                     error = &error as &dyn std::error::Error,
-                    "the authorities of clients have changed and cannot be used; those before stay in use"
+                    "cannot reload the client CAs; keeping the previous ones"
                 ),
             }
         }

@@ -1,4 +1,4 @@
-//! What lists in pages come back to: the objects as they were when the list began.
+//! Snapshots retained for paginated lists, so that later pages see the objects as they were when the list began.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,7 @@ pub(super) const KEPT: Duration = Duration::from_secs(75);
 
 /// What is left of a list: the objects under a prefix, from a key on.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Rest {
+pub struct Remainder {
     /// What all keys of the list begin with.
     pub prefix: String,
     /// The least of those that are left.
@@ -28,7 +28,7 @@ struct Kept {
     since: Instant,
     snapshot: Snapshot,
     /// Each page says how many objects follow it: the first counts them, and the others need not.
-    counts: VecDeque<(Rest, usize)>,
+    counts: VecDeque<(Remainder, usize)>,
 }
 
 /// Snapshots of one resource, oldest first.
@@ -43,13 +43,13 @@ impl Pages {
     }
 
     /// How many objects a rest of it has, if that is known.
-    pub fn counted(&self, revision: i64, rest: &Rest) -> Option<usize> {
+    pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
         let kept = self.0.iter().find(|kept| kept.revision == revision)?;
         kept.counts.iter().find(|(known, _)| known == rest).map(|(_, count)| *count)
     }
 
     /// Keeps one for a while.
-    pub fn keep(&mut self, revision: i64, snapshot: &Snapshot, counted: Option<(Rest, usize)>, now: Instant) {
+    pub fn keep(&mut self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>, now: Instant) {
         self.let_go(now);
         // A token does not live for ever by being used: the snapshot is as old as the list.
         if let Some(kept) = self.0.iter_mut().find(|kept| kept.revision == revision) {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_count_is_that_of_its_revision_its_prefix_and_its_start() {
         let (now, mut pages) = (Instant::now(), Pages::default());
-        let rest = |prefix: &str, start: usize| Rest { prefix: prefix.into(), start: format!("a/b/{start}") };
+        let rest = |prefix: &str, start: usize| Remainder { prefix: prefix.into(), start: format!("a/b/{start}") };
         (0..100).for_each(|start| pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now));
         assert_eq!([99, 98, 0].map(|start| pages.counted(7, &rest("a/", start))), [Some(1), Some(2), None]);
         assert_eq!((pages.counted(8, &rest("a/", 99)), pages.counted(7, &rest("a/b/", 99))), (None, None));

@@ -1,4 +1,4 @@
-//! What an access review says that it may not say.
+//! Validation of access reviews.
 
 use kontiki_api::{
     field::FieldError,

@@ -1,23 +1,23 @@
-//! What a pod wants of devices, and which could be that: the same on all nodes.
+//! A pod's device requests and their candidate devices, which are the same for all nodes.
 
 use std::{collections::HashMap, sync::Arc};
 
 use serde_json::Value;
 
 use super::{
-    Offer, Stock,
+    Inventory, Offer,
     catalogue::Choice,
     extended::{self, Extended},
+    inventory::Left,
     search::{DEVICES_MAX, TIMED_OUT, is_meant},
-    stock::Left,
 };
 use crate::model::{
     Pod,
-    devices::{DeviceClass, DeviceId, ResourceClaim, Wish},
+    devices::{DeviceClass, DeviceId, ExactRequest, ResourceClaim},
 };
 
 /// Why an expression cannot tell whether a device is meant.
-type Mistakes = HashMap<DeviceId, String>;
+type SelectorErrors = HashMap<DeviceId, String>;
 
 /// Pods that may share a claim, at most.
 const USERS_MAX: usize = 256;
@@ -28,7 +28,7 @@ const COST_LEAST: u64 = 20;
 
 /// What a pod wants of devices.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct DeviceRequests {
     /// Claims that have devices, and whether the pod has yet to be entered.
     pub allocated: Vec<(Arc<ResourceClaim>, bool)>,
     /// Claims that have none yet.
@@ -54,11 +54,11 @@ pub struct Alternative {
     /// `request`, or `request/alternative`.
     pub name: String,
     /// What is wanted.
-    pub wish: Wish,
+    pub wish: ExactRequest,
     /// Devices that are of this kind, on whatever node, and those of which an expression cannot tell.
     pub offers: Arc<Choice>,
     /// Why it cannot, by device.
-    pub mistakes: Arc<Mistakes>,
+    pub mistakes: Arc<SelectorErrors>,
     /// What the class tells the drivers.
     pub class_config: Vec<Value>,
     /// Which of the claim's constraints are about it, a bit for each.
@@ -66,19 +66,19 @@ pub struct Alternative {
 }
 
 /// Whether claims that a pod names are still to be made, from templates or by its user.
-pub fn are_to_come(pod: &Pod, stock: &Stock) -> bool {
+pub fn are_to_come(pod: &Pod, stock: &Inventory) -> bool {
     let is_there = |name: &Option<String>| name.as_ref().is_some_and(|name| stock.claim(&pod.metadata.namespace, name).is_some());
     !pod.device_claims.iter().all(is_there)
 }
 
-impl Wanted {
+impl DeviceRequests {
     /// Whether a pod wants none.
     pub fn is_nothing(&self) -> bool {
         self.allocated.is_empty() && self.open.is_empty() && self.extended.is_empty()
     }
 
     /// Finds out what a pod wants, or why no node can do.
-    pub fn of(pod: &Pod, stock: &Stock) -> Result<Self, String> {
+    pub fn of(pod: &Pod, stock: &Inventory) -> Result<Self, String> {
         let mut wanted = Self::default();
         let has_extended = extended::any(pod, stock);
         if pod.device_claims.is_empty() && !has_extended {
@@ -122,7 +122,7 @@ impl Wanted {
 
 /// Devices that a claim gets at least.
 fn least(claim: &ResourceClaim) -> usize {
-    let count = |wish: &Wish| if wish.allocation_mode == "All" { 1 } else { usize::try_from(wish.count).unwrap_or(0) };
+    let count = |wish: &ExactRequest| if wish.allocation_mode == "All" { 1 } else { usize::try_from(wish.count).unwrap_or(0) };
     let requests = claim.spec.devices.requests.iter();
     let counts = requests.map(|request| request.exactly.iter().chain(&request.first_available).map(count).min().unwrap_or(0));
     counts.fold(0, usize::saturating_add)
@@ -130,7 +130,7 @@ fn least(claim: &ResourceClaim) -> usize {
 
 /// Chooses devices by selectors, as long as that does not cost too much: all other pods wait meanwhile.
 pub(super) struct Chooser<'a> {
-    stock: &'a Stock,
+    stock: &'a Inventory,
     offers: &'a [Offer],
     spent: u64,
 }
@@ -157,13 +157,13 @@ impl Chooser<'_> {
     }
 
     /// Devices that a wish is about. Where an expression fails at one, it matters only if that device is tried.
-    pub(super) fn alternative(&mut self, claim: &str, name: String, wish: &Wish) -> Result<Alternative, String> {
+    pub(super) fn alternative(&mut self, claim: &str, name: String, wish: &ExactRequest) -> Result<Alternative, String> {
         let class = self.stock.classes.get(&wish.device_class_name);
         let class = class.ok_or_else(|| format!("request {name}: device class {} does not exist", wish.device_class_name))?;
         let expressions: Vec<String> =
             class.spec.selectors.iter().chain(&wish.selectors).map(|expression| expression.text.clone()).collect();
         let (offers, mistakes) = match self.stock.chosen(&expressions) {
-            Some(offers) => (offers, Mistakes::new()),
+            Some(offers) => (offers, SelectorErrors::new()),
             None => {
                 let (offers, mistakes) = self.choose(claim, class, wish)?;
                 if mistakes.is_empty() {
@@ -177,10 +177,10 @@ impl Chooser<'_> {
     }
 
     /// Asks the expressions of a class and a wish about each device; also says of which one of them cannot tell, and why.
-    fn choose(&mut self, claim: &str, class: &DeviceClass, wish: &Wish) -> Result<(Arc<Choice>, Mistakes), String> {
+    fn choose(&mut self, claim: &str, class: &DeviceClass, wish: &ExactRequest) -> Result<(Arc<Choice>, SelectorErrors), String> {
         let of_class = class.spec.selectors.iter().enumerate().map(|one| ("class", class.metadata.name.as_str(), one));
         let selectors = of_class.chain(wish.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
-        let (mut chosen, mut mistakes) = (Vec::new(), Mistakes::new());
+        let (mut chosen, mut mistakes) = (Vec::new(), SelectorErrors::new());
         for offer in self.offers {
             let device = offer.device().selectable(&offer.id.driver);
             let mut is_chosen = true;

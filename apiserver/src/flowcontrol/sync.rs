@@ -1,4 +1,4 @@
-//! Keeps the gate up with the stored objects.
+//! Keeps the dispatcher's configuration in sync with the stored FlowSchemas and PriorityLevelConfigurations.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Who signs certificates of clients, and whether a certificate is one of these.
+//! A bundle of client CAs, and the check that one of them signed a certificate.
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use super::TlsError;
 
 /// Some authorities' certificates.
 #[derive(Debug)]
-pub(super) struct Authority {
+pub(super) struct CaBundle {
     verifier: Arc<dyn ClientCertVerifier>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
-impl Authority {
+impl CaBundle {
     /// Those in PEM files.
     pub(super) fn new(pems: &[&[u8]], provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
         let certificates = pems.iter().flat_map(|pem| CertificateDer::pem_slice_iter(pem));

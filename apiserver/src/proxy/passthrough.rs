@@ -1,4 +1,4 @@
-//! What passes through this server and what does not, whoever answers in the end.
+//! Forwarding logic shared by all proxied backends: header filtering, bodies and connection upgrades.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri, header};
@@ -125,6 +125,6 @@ async fn join(near: hyper::upgrade::OnUpgrade, far: hyper::upgrade::OnUpgrade) {
             // Either side may end the session as it likes.
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
         }
-        Err(error) => tracing::debug!(%error, "a proxied session did not come about"),
+        Err(error) => tracing::debug!(%error, "cannot upgrade the proxied connection"),
     }
 }

@@ -1,7 +1,7 @@
-//! What no cluster can be without comes back when it is deleted: `kubectl delete services --all` takes the API's own along.
+//! Recreates essential objects after deletion: `kubectl delete services --all` also deletes the `kubernetes` Service.
 //!
-//! In: the cache, and the authorities that count now. Out: what is missing, made anew, and servers elsewhere told of
-//! authorities that were added. What else was changed is mended when a server starts.
+//! In: the cache and the current CAs. Out: missing objects are recreated, and added CAs are published to aggregated API servers.
+//! Other modifications are repaired when a server starts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -62,9 +62,9 @@ async fn tend(handle: &Handle, objects: &[(ResourceKey, Value)]) {
 async fn make(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {
     let made = ensure(handle, key, object).await;
     match &made {
-        Ok(()) => tracing::info!(kind = key.kind, name = meta::name(object), "made anew what every cluster has"),
+        Ok(()) => tracing::info!(kind = key.kind, name = meta::name(object), "restored a bootstrap object"),
         Err(message) => {
-            tracing::debug!(kind = key.kind, name = meta::name(object), message, "every cluster has it, this one not");
+            tracing::debug!(kind = key.kind, name = meta::name(object), message, "cannot restore a bootstrap object");
         }
     }
     made.is_ok()

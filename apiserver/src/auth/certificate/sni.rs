@@ -1,6 +1,6 @@
-//! Which of several certificates a client is shown: that of the name by which it calls the server.
+//! Selects the serving certificate by SNI.
 //!
-//! In: the name in its greeting. Out: a certificate, as its files have it now; the usual one where no other is for that name.
+//! In: the server name in the ClientHello. Out: the matching certificate as its files currently hold it, or the default one.
 
 use std::sync::Arc;
 

@@ -1,17 +1,17 @@
-//! Calls back a pod that is on its way to a node: while it waits for volumes or devices it can make room without being deleted.
+//! Cancels a binding in progress: a pod that is still waiting for volumes or devices can be preempted without being deleted.
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Whether a pod was called back. Invariant: one that was does not get its node any more.
 #[derive(Default)]
-pub struct Recall {
+pub struct BindCancellation {
     called: CancellationToken,
     /// Whether the pod is given its node by now.
     is_late: Mutex<bool>,
 }
 
-impl Recall {
+impl BindCancellation {
     /// Calls the pod back; says whether there was still time.
     pub fn call(&self) -> bool {
         let is_late = self.is_late.lock();
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_pod_gets_its_node_or_is_called_back() {
-        let (early, late) = (Recall::default(), Recall::default());
+        let (early, late) = (BindCancellation::default(), BindCancellation::default());
         assert!(early.call() && !early.end());
         assert!(late.end() && !late.call());
     }

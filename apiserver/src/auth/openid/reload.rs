@@ -1,7 +1,7 @@
-//! The issuers that are believed now: those that a file names at the moment.
+//! The currently trusted issuers, reloaded from the authentication configuration file.
 //!
-//! In: the issuers of the start, and the file that named them. Out: those of now. A file that changes is read again; whom it names
-//! counts once all of them were found. One that cannot be used changes nothing.
+//! In: the issuers at startup and the file that listed them. Out: the current issuers. A changed file is reloaded; its issuers
+//! take effect once discovery has succeeded for all of them. An invalid file changes nothing.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
 /// How often the file is looked at.
 const PERIOD: Duration = Duration::from_secs(5);
 /// How long new issuers have to be found.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The file that names the issuers.
 #[derive(Clone, Debug)]
@@ -36,13 +36,13 @@ pub struct ConfigurationFile {
 }
 
 /// Issuers that count together.
-struct Company {
+struct IssuerSet {
     all: Arc<[Arc<OpenId>]>,
     /// Ends their work.
     ended: CancellationToken,
 }
 
-impl Company {
+impl IssuerSet {
     fn start(issuers: Vec<Issuer>, shutdown: &CancellationToken) -> Self {
         let ended = shutdown.child_token();
         Self { all: issuers.into_iter().map(|issuer| OpenId::start(issuer, ended.clone())).collect(), ended }
@@ -51,7 +51,7 @@ impl Company {
 
 /// Those who are believed now.
 pub struct Issuers {
-    now: RwLock<Company>,
+    now: RwLock<IssuerSet>,
     reloads: Reloads,
 }
 
@@ -78,7 +78,7 @@ impl Issuers {
         registry: &mut Registry,
         shutdown: &CancellationToken,
     ) -> Arc<Self> {
-        let own = Self { now: RwLock::new(Company::start(issuers, shutdown)), reloads: Reloads::new(server) };
+        let own = Self { now: RwLock::new(IssuerSet::start(issuers, shutdown)), reloads: Reloads::new(server) };
         let own = Arc::new(own);
         if let Some(file) = file {
             own.reloads.register("apiserver_authentication_config_controller", registry);
@@ -103,7 +103,7 @@ impl Issuers {
                 if let Err(Refusal { error, is_temporary }) = self.look(&mut file, &shutdown).await {
                     self.reloads.reloaded(false, Timestamp::now());
                     let path = file.path.display();
-                    tracing::error!(%path, error, "the authentication configuration cannot be used; the one before stays in force");
+                    tracing::error!(%path, error, "cannot reload the authentication configuration; keeping the previous one");
                     if is_temporary {
                         seen = None;
                     }
@@ -130,11 +130,11 @@ impl Issuers {
             file.text.clone_from(&text);
             Refusal { error, is_temporary: false }
         })?;
-        let fresh = Company::start(users.issuers, shutdown);
+        let fresh = IssuerSet::start(users.issuers, shutdown);
         let ready = futures::future::join_all(fresh.all.iter().map(|issuer| issuer.ready()));
-        if tokio::time::timeout(PATIENCE, ready).await.is_err() {
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
             fresh.ended.cancel();
-            return Err(Refusal::temporary("not all issuers can be found"));
+            return Err(Refusal::temporary("timed out waiting for OIDC discovery of all issuers"));
         }
         std::mem::replace(&mut *self.now.write(), fresh).ended.cancel();
         self.reloads.reloaded(true, Timestamp::now());

@@ -1,4 +1,4 @@
-//! Waking of those who follow a few kinds. Were each woken by each revision, a write of a pod would cost what they all cost.
+//! Per-kind change notifications. If every subscriber woke on every revision, each Pod write would pay for all of them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,23 +9,23 @@ use super::ResourceCache;
 
 /// All who follow some kinds.
 #[derive(Default)]
-pub(super) struct Followers(Mutex<Vec<Follower>>);
+pub(super) struct Subscribers(Mutex<Vec<Subscriber>>);
 
 /// See [`ResourceCache::version`].
 type Version = (u64, i64);
 
-struct Follower {
+struct Subscriber {
     /// Each cache, and its version when the follower was woken last.
     caches: Vec<(Arc<ResourceCache>, Option<Version>)>,
     wake: watch::Sender<()>,
 }
 
-impl Followers {
+impl Subscribers {
     /// Another one, who is woken by the next revision whatever that brings.
-    pub(super) fn add(&self, caches: impl Iterator<Item = Arc<ResourceCache>>, revision: watch::Receiver<i64>) -> News {
+    pub(super) fn add(&self, caches: impl Iterator<Item = Arc<ResourceCache>>, revision: watch::Receiver<i64>) -> ChangeReceiver {
         let (wake, own) = watch::channel(());
-        self.0.lock().push(Follower { caches: caches.map(|cache| (cache, None)).collect(), wake });
-        News { own, revision }
+        self.0.lock().push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), wake });
+        ChangeReceiver { own, revision }
     }
 
     /// Wakes those of whose kinds an object has changed.
@@ -42,12 +42,12 @@ impl Followers {
 }
 
 /// What one follower waits for.
-pub struct News {
+pub struct ChangeReceiver {
     own: watch::Receiver<()>,
     revision: watch::Receiver<i64>,
 }
 
-impl News {
+impl ChangeReceiver {
     /// Waits until an object of its kinds may have changed, and the caches are filled. Cancellation-safe.
     pub async fn changed(&mut self) {
         if self.own.changed().await.is_err() {

@@ -1,4 +1,4 @@
-//! The gate that requests pass: levels behind a lock, and those who wait.
+//! The dispatcher that admits or queues requests: the priority levels and their waiting requests, behind one lock.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -47,14 +47,14 @@ struct Running {
 }
 
 /// Held while a request waits: whoever drops it before its turn was decided has gone.
-struct Patience<'a> {
+struct WaitGuard<'a> {
     gate: &'a Gate,
     class: &'a Class,
     began: Instant,
     is_over: bool,
 }
 
-impl Drop for Patience<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         if !self.is_over {
             self.gate.metrics.refused(self.class, Refusal::Cancelled, self.began.elapsed());
@@ -129,7 +129,7 @@ impl Gate {
         let (mut permit, turn) = self.arrive(class, seats, flow).map_err(refuse)?;
         if let Some(turn) = turn {
             let _waits = self.metrics.waits(class);
-            let mut patience = Patience { gate: self, class, began, is_over: false };
+            let mut patience = WaitGuard { gate: self, class, began, is_over: false };
             let turn = tokio::time::timeout(WAIT_MAX, turn).await;
             patience.is_over = true;
             if !matches!(turn, Ok(Ok(()))) {

@@ -1,4 +1,4 @@
-//! get and list: objects that are there, with what they use.
+//! The get and list handlers: existing nodes and pods with their resource usage.
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -166,8 +166,8 @@ fn in_table(items: &[Value], group_version: &str, include: IncludeObject) -> Val
         "metadata": {},
         "columnDefinitions": [
             column("Name", "name", "Name of the resource"),
-            column("cpu", "quantity", "Processors in use"),
-            column("memory", "quantity", "Memory in use"),
+            column("cpu", "quantity", "CPU usage"),
+            column("memory", "quantity", "Memory usage"),
             column("Window", "duration", "Time over which usage was measured"),
         ],
         "rows": items.iter().map(row).collect::<Vec<_>>(),

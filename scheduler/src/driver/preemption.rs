@@ -1,4 +1,4 @@
-//! Room that is being made for a pod. Whoever decided on the pod again before that is done would make others go as well. Pure.
+//! Tracks a preemption in progress. Scheduling the preemptor again before it completes would evict additional pods. Pure.
 
 use std::{
     sync::Arc,
@@ -11,13 +11,13 @@ use crate::{cluster::Cluster, model::Pod, plugins::default_preemption::Preemptio
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Who is to go, and from where.
-pub struct Room {
+pub struct PendingPreemption {
     node: String,
     victims: Vec<String>,
     until: Instant,
 }
 
-impl Room {
+impl PendingPreemption {
     /// The room that comes of a decision.
     pub fn new(preemption: &Preemption, now: Instant) -> Self {
         let victims = preemption.victims.iter().map(|victim| victim.metadata.uid.clone()).collect();
@@ -50,7 +50,7 @@ mod tests {
         let victims = vec![pod("one", json!({}), json!({})), pod("two", json!({}), json!({}))];
         victims.iter().for_each(|victim| all.place(Arc::clone(victim), "a"));
         let now = Instant::now();
-        let room = Room::new(&Preemption { node: "a".to_owned(), victims }, now);
+        let room = PendingPreemption::new(&Preemption { node: "a".to_owned(), victims }, now);
         let waits = pod("p", json!({}), json!({"nominated": "a"}));
         all.displace("one");
         assert!(room.is_to_come(&waits, &all, now));

@@ -1,4 +1,4 @@
-//! Answers of somebody elsewhere that are good for a while.
+//! A cache of responses from remote servers, each with a time to live (TTL).
 
 use std::{
     collections::HashMap,
@@ -13,22 +13,22 @@ const REMEMBERED_MAX: usize = 4096;
 
 /// Answers by what was asked, each with the moment at which it ends.
 #[derive(Debug)]
-pub struct Remembered<Question, Answer>(Mutex<HashMap<Question, (Instant, Answer)>>);
+pub struct TtlCache<K, V>(Mutex<HashMap<K, (Instant, V)>>);
 
-impl<Question, Answer> Default for Remembered<Question, Answer> {
+impl<K, V> Default for TtlCache<K, V> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<Question: Eq + Hash, Answer: Clone> Remembered<Question, Answer> {
+impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
     /// What was answered, if that is still good.
-    pub fn get(&self, question: &Question, now: Instant) -> Option<Answer> {
+    pub fn get(&self, question: &K, now: Instant) -> Option<V> {
         self.0.lock().get(question).filter(|(end, _)| *end > now).map(|(_, answer)| answer.clone())
     }
 
     /// Keeps an answer for so long.
-    pub fn insert(&self, question: Question, answer: Answer, good_for: Duration, now: Instant) {
+    pub fn insert(&self, question: K, answer: V, good_for: Duration, now: Instant) {
         let mut answers = self.0.lock();
         if answers.len() >= REMEMBERED_MAX {
             answers.retain(|_, (end, _)| *end > now);
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn an_answer_ends_and_makes_room() {
-        let (remembered, now, minute) = (Remembered::default(), Instant::now(), Duration::from_secs(60));
+        let (remembered, now, minute) = (TtlCache::default(), Instant::now(), Duration::from_secs(60));
         (0..REMEMBERED_MAX).for_each(|question| remembered.insert(question, "early", minute, now));
         remembered.insert(REMEMBERED_MAX, "no room", minute, now);
         assert_eq!((remembered.get(&0, now), remembered.get(&REMEMBERED_MAX, now)), (Some("early"), None));

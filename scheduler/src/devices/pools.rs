@@ -1,4 +1,4 @@
-//! Pools of which nodes get no devices: their drivers are still telling of them, or tell what cannot be.
+//! Resource pools from which no devices are allocated: their drivers are still publishing them, or their slices are invalid.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -12,7 +12,7 @@ use crate::model::{
 
 /// What is wrong with a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum PoolProblem {
     /// There are not as many slices as there are to be.
     Changing,
     /// Slices name something twice, or take from what the pool does not share.
@@ -21,9 +21,9 @@ pub enum Flaw {
 
 /// A pool with which something is wrong, though maybe not for every node.
 #[derive(Clone, Debug)]
-pub struct Flawed(Vec<Arc<ResourceSlice>>);
+pub struct UnusablePool(Vec<Arc<ResourceSlice>>);
 
-impl Flawed {
+impl UnusablePool {
     /// The pool of these slices, if anything is wrong with it.
     pub fn of(slices: &[&Arc<ResourceSlice>]) -> Option<Self> {
         let all: Vec<&SliceSpec> = slices.iter().map(|slice| &slice.spec).collect();
@@ -32,7 +32,7 @@ impl Flawed {
     }
 
     /// What is wrong for a node. Names have to be unique only among what the node can use.
-    pub fn on(&self, node: &str, labels: &Labels) -> Option<Flaw> {
+    pub fn on(&self, node: &str, labels: &Labels) -> Option<PoolProblem> {
         let all: Vec<&SliceSpec> = self.0.iter().map(|slice| &slice.spec).collect();
         let near: Vec<&SliceSpec> = all.iter().copied().filter(|spec| spec.concerns(node, labels)).collect();
         if near.is_empty() {
@@ -41,9 +41,9 @@ impl Flawed {
         // Where all of them are near, what else there is does not matter.
         let known = if has_as_many(&near) { &near } else { &all };
         if !has_as_many(known) {
-            return Some(Flaw::Changing);
+            return Some(PoolProblem::Changing);
         }
-        contradict(&near, known).then_some(Flaw::Invalid)
+        contradict(&near, known).then_some(PoolProblem::Invalid)
     }
 
     /// `DRIVER/POOL`.

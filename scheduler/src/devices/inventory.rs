@@ -1,4 +1,4 @@
-//! All devices that are on offer, and those that somebody has.
+//! The device inventory: all published devices, and which of them are allocated.
 
 use std::{
     cmp::Reverse,
@@ -17,7 +17,7 @@ use crate::model::{
 use super::{
     capacity::{Amounts, read},
     catalogue::{Catalogue, Choice},
-    flaws::Flawed,
+    pools::UnusablePool,
 };
 
 /// A device on offer.
@@ -79,7 +79,7 @@ pub struct Left {
     /// What there is of the pools' counters.
     pub counters: HashMap<Counter, i128>,
     /// Pools of which some nodes get nothing.
-    pub flawed: Vec<Flawed>,
+    pub flawed: Vec<UnusablePool>,
 }
 
 impl Left {
@@ -96,7 +96,7 @@ fn is_complete(slices: &[&Arc<ResourceSlice>]) -> bool {
 }
 
 /// Devices that a claim gets before the API says so.
-struct Promised {
+struct AssumedAllocation {
     devices: Vec<Allocated>,
     /// Version of the claim that they were written with, once that is known.
     written: Option<u64>,
@@ -104,7 +104,7 @@ struct Promised {
 
 /// What there is of devices, claims and classes.
 #[derive(Default)]
-pub struct Stock {
+pub struct Inventory {
     /// Slices by name.
     pub slices: BTreeMap<String, Arc<ResourceSlice>>,
     /// Classes by name.
@@ -114,12 +114,12 @@ pub struct Stock {
     /// Claims that were made for pods' extended resources, by the pods' UIDs.
     extended: HashMap<String, (String, String)>,
     /// What claims get whose pods are being bound, by the claims' UIDs; by the pod's where the claim is still to be made.
-    promised: HashMap<String, Promised>,
+    promised: HashMap<String, AssumedAllocation>,
     /// What was found out of the slices.
     catalogue: Mutex<Catalogue>,
 }
 
-impl Stock {
+impl Inventory {
     /// A claim.
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
@@ -167,7 +167,7 @@ impl Stock {
 
     /// Takes devices as a claim's, until the API says so or the promise is taken back.
     pub fn promise(&mut self, claim: &str, devices: Vec<Allocated>) {
-        self.promised.insert(claim.to_owned(), Promised { devices, written: None });
+        self.promised.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
     }
 
     /// Takes note that a claim was written with what it was promised: that holds until the API tells of this version or a
@@ -262,7 +262,7 @@ impl Stock {
             }
         }
         left.counters = self.counters(offers, &left);
-        left.flawed = self.pools().values().filter_map(|slices| Flawed::of(slices)).collect();
+        left.flawed = self.pools().values().filter_map(|slices| UnusablePool::of(slices)).collect();
         left
     }
 
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_claim_that_was_made_anew_leaves_nothing_promised() {
-        let mut stock = Stock::default();
+        let mut stock = Inventory::default();
         for uid in ["first", "second"] {
             let claim = serde_json::from_value(json!({"metadata": {"name": "c", "namespace": "n", "uid": uid}})).unwrap();
             stock.set_claim(("n".to_owned(), "c".to_owned()), Some(Arc::new(claim)));
