@@ -1,5 +1,5 @@
-//! Names that a volume of a storage driver has while it is attached to a node: the controller that attaches it and the
-//! kubelet that waits for it must spell them alike.
+//! Names of a CSI volume while it is attached to a node. The attach/detach controller and the kubelet, which waits for the
+//! attachment, must derive the same names.
 
 use sha2::{Digest, Sha256};
 

@@ -1,4 +1,5 @@
-//! Whatever comes from outside: no decoder panics, none takes long, each refuses with a Status or a reason.
+//! Tests with malformed and oversized input: no decoder panics or runs for long, and each rejects the input with a Status or an
+//! error message.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;

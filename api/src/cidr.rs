@@ -1,4 +1,4 @@
-//! Address ranges as several kinds write them, and as Kubernetes judges them.
+//! Parsing and validation of the CIDRs and IP addresses that several kinds contain, following Kubernetes' rules.
 
 use std::{
     fmt,
@@ -123,7 +123,7 @@ pub(crate) fn decimal(text: &str) -> Option<IpAddr> {
 
 /// Why a new object may not have this text as an address range.
 #[must_use]
-pub fn mistake(text: &str) -> Option<&'static str> {
+pub fn cidr_error(text: &str) -> Option<&'static str> {
     let Some(cidr) = Cidr::parse(text) else {
         return Some("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
     };
@@ -139,7 +139,7 @@ pub fn mistake(text: &str) -> Option<&'static str> {
 
 /// Why a new object may not have this text as an address: all programs have to read it alike.
 #[must_use]
-pub fn mistake_of_address(text: &str) -> Option<&'static str> {
+pub fn address_error(text: &str) -> Option<&'static str> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => Some("must not be an IPv4-mapped IPv6 address"),
         Ok(_) => None,
@@ -150,26 +150,26 @@ pub fn mistake_of_address(text: &str) -> Option<&'static str> {
 
 /// An address must be one.
 pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
-    mistake_of_address(at.text()).into_iter().for_each(|mistake| at.quote_text(mistake, errors));
+    address_error(at.text()).into_iter().for_each(|mistake| at.quote_text(mistake, errors));
 }
 
 /// Takes back the refusals of ranges that the object had before.
-pub fn forgive<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
+pub fn ratchet<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
     let had: Vec<String> = had.map(|text| format!("{text:?}")).collect();
     errors.retain(|error| !NEWER_WORDS.contains(&error.detail.as_str()) || !had.contains(&error.value));
 }
 
 /// The same for an address that may be written in one way only.
 #[must_use]
-pub fn mistake_of_plain_address(text: &str) -> Option<String> {
+pub fn canonical_address_error(text: &str) -> Option<String> {
     let other = || text.parse::<IpAddr>().ok().map(|address| address.to_string()).filter(|usual| usual != text);
     let is_odd = || other().map(|usual| format!("must be in canonical form ({usual:?})"));
-    mistake_of_address(text).map(str::to_owned).or_else(is_odd)
+    address_error(text).map(str::to_owned).or_else(is_odd)
 }
 
 /// A range must be one. What was refused for how it is written is returned all the same, to be compared with others.
 pub(crate) fn check(at: &At<'_>, errors: &mut Errors) -> Option<Cidr> {
-    if let Some(mistake) = mistake(at.text()) {
+    if let Some(mistake) = cidr_error(at.text()) {
         at.invalid(mistake, errors);
     }
     Cidr::parse(at.text())
@@ -218,9 +218,9 @@ mod tests {
         for (text, word) in
             [("10.0.0.010", "leading 0s"), ("::ffff:10.0.0.1", "mapped"), ("10.0.0", "valid IP"), ("", "valid IP")]
         {
-            assert!(mistake_of_address(text).unwrap().contains(word), "{text}");
+            assert!(address_error(text).unwrap().contains(word), "{text}");
         }
-        assert_eq!((mistake_of_address("10.0.0.1"), mistake_of_address("2001:DB8::1")), (None, None));
+        assert_eq!((address_error("10.0.0.1"), address_error("2001:DB8::1")), (None, None));
     }
 
     #[test]
@@ -228,8 +228,8 @@ mod tests {
         for (text, word) in
             [("10.0.0.0/08", "leading"), ("010.0.0.0/8", "leading"), ("::ffff:10.0.0.0/104", "mapped"), ("10.0.0.1/8", "bits")]
         {
-            assert!(mistake(text).unwrap().contains(word), "{text}");
+            assert!(cidr_error(text).unwrap().contains(word), "{text}");
         }
-        assert_eq!((mistake("10.0.0.0/8"), mistake("2001:DB8::/32")), (None, None));
+        assert_eq!((cidr_error("10.0.0.0/8"), cidr_error("2001:DB8::/32")), (None, None));
     }
 }

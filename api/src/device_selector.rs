@@ -1,4 +1,4 @@
-//! Expressions that choose devices for claims. Pure.
+//! CEL selectors that choose devices for ResourceClaims. The module is pure.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -10,7 +10,7 @@ use std::{
 use kontiki_cel::{Budget, Environment, EvalError, Extent, Host, Key, Program, Sizes, Type, TypeTable, Value};
 use serde::Deserialize;
 
-use crate::expressions::{Mistake, compile};
+use crate::expressions::{CompileError, compile};
 
 /// What asking about one device may cost.
 const COST_MAX: u64 = 1_000_000;
@@ -45,7 +45,7 @@ pub struct Device<'a> {
 
 /// An expression about a device.
 #[derive(Clone, Debug)]
-pub struct Selector(Result<Program, Mistake>);
+pub struct Selector(Result<Program, CompileError>);
 
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let fields = [
@@ -85,7 +85,7 @@ impl Selector {
 
     /// Why it is no expression about a device, if it is none.
     #[must_use]
-    pub fn mistake(&self) -> Option<&Mistake> {
+    pub fn compile_error(&self) -> Option<&CompileError> {
         self.0.as_ref().err()
     }
 
@@ -203,9 +203,11 @@ mod tests {
         ] {
             assert_eq!(Selector::new(expression).matches(&device, &mut 0), expected, "{expression}");
         }
-        assert!(Selector::new("device.driver").mistake().is_some());
+        assert!(Selector::new("device.driver").compile_error().is_some());
         assert!(
-            Selector::new("device.nothing == 1").mistake().is_some_and(|mistake| mistake.to_string().contains("undefined field"))
+            Selector::new("device.nothing == 1")
+                .compile_error()
+                .is_some_and(|mistake| mistake.to_string().contains("undefined field"))
         );
     }
 
@@ -236,7 +238,7 @@ mod tests {
         ] {
             let selector = Selector::new(expression);
             assert_eq!(
-                (selector.mistake(), selector.is_too_complex()),
+                (selector.compile_error(), selector.is_too_complex()),
                 (None, is_too_complex),
                 "{expression}: {}",
                 selector.cost()

@@ -1,7 +1,8 @@
-//! Discovery: which groups, versions and resources there are.
+//! Discovery: the served groups, versions and resources.
 //!
-//! Made from the registry, in the legacy form (a document for each group and version) and in the
-//! aggregated one (two documents for everything), which clients since 1.26 ask for.
+//! The documents are generated from the registry, in the legacy form (one document for each group and version) and in the
+//! aggregated form (two documents in total), which clients request since 1.26.
+//!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#discovery-api>
 
 use base64::{Engine, prelude::BASE64_STANDARD};

@@ -1,4 +1,4 @@
-//! Spans of time as kubectl prints them in tables.
+//! Formats durations as kubectl prints them in tables.
 
 use jiff::Timestamp;
 

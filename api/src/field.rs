@@ -1,4 +1,4 @@
-//! A mistake in one field of an object, in the words that Kubernetes uses for it.
+//! A validation error in one field of an object, formatted as Kubernetes formats it.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Rules for names, labels and annotations, with a message for each that is broken.
+//! Validation of names, labels and annotations, with a message for each violated rule.
 //!
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/names/>
 

@@ -1,4 +1,5 @@
-//! Which nodes a node selector, or a pod by what it says of nodes, asks for: parsed once, matched often.
+//! Matches nodes against a node selector, or against a pod's `nodeSelector` and required node affinity. A selector is parsed once
+//! and matched many times.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node/>
 

@@ -1,6 +1,6 @@
-//! Where a walk through a value is, as messages name it: `spec.ports[0].name`.
+//! The current position of a traversal, formatted as in error messages: `spec.ports[0].name`.
 //!
-//! Steps lie on the stack of the walk and become text only for a message, which hardly any step needs.
+//! Segments are stored on the traversal's stack and are formatted only when a message needs them, which is rare.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
-//! Kubernetes' protobuf encoding of objects, read into JSON.
+//! Decodes Kubernetes' protobuf encoding of objects into JSON.
 //!
-//! In: bytes that begin with `k8s\0` and hold a `runtime.Unknown`, whose type meta names the kind and whose raw
-//! bytes are the object. Out: the object as JSON, made by the schema table's field numbers.
-//! What a writer of JSON would leave out (zero values of fields that are no pointers) is left out here too.
-//! Nothing here is trusted: lengths are checked before they are used, and nesting has an end.
+//! The input begins with `k8s\0` and holds a `runtime.Unknown`, whose type meta names the kind and whose raw bytes are the
+//! object. Fields are identified by the numbers in the schema table. Values that a JSON encoder would omit (zero values of
+//! non-pointer fields) are omitted here too. The input is untrusted: lengths are checked before use, and nesting depth is
+//! limited.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::SignedDuration;

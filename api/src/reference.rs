@@ -1,27 +1,27 @@
-//! What a real Kubernetes v1.36 serves, for tests that compare our tables with it.
+//! Reference documents served by Kubernetes v1.36, for tests that compare Kontiki's tables with them.
 //!
-//! The documents are no part of the repository: they lie in the folder that the environment variable
-//! KONTIKI_KUBERNETES_REFERENCE names, else in `shared/kubernetes-1.36` beside the checkout. Where
-//! that folder is absent the comparison is skipped and says so; a document that it lacks, or that cannot be read, fails the test.
+//! The documents are not in the repository. They are read from the directory in the environment variable
+//! `KONTIKI_KUBERNETES_REFERENCE`, or else from `shared/kubernetes-1.36` next to the checkout. If the directory does not exist,
+//! the comparison is skipped with a message. A missing or unreadable document fails the test.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-fn folder() -> Option<PathBuf> {
-    if let Some(folder) = std::env::var_os("KONTIKI_KUBERNETES_REFERENCE") {
-        return Some(PathBuf::from(folder)).filter(|folder| folder.is_dir());
+fn directory() -> Option<PathBuf> {
+    if let Some(directory) = std::env::var_os("KONTIKI_KUBERNETES_REFERENCE") {
+        return Some(PathBuf::from(directory)).filter(|directory| directory.is_dir());
     }
     let ancestors = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    ancestors.map(|folder| folder.join("shared/kubernetes-1.36")).find(|folder| folder.is_dir())
+    ancestors.map(|directory| directory.join("shared/kubernetes-1.36")).find(|directory| directory.is_dir())
 }
 
 fn read(part: &str, file: &str) -> Option<Value> {
-    let Some(folder) = folder() else {
+    let Some(directory) = directory() else {
         println!("skipped: no Kubernetes reference documents here");
         return None;
     };
-    let path = folder.join(part).join(file);
+    let path = directory.join(part).join(file);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     Some(serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display())))
 }

@@ -1,7 +1,6 @@
-//! Names of the built-in resources, as every component spells them.
+//! Names of the built-in resources, shared by all components.
 //!
-//! A [`ResourceKey`] is what a client needs to build a path: it knows nothing of strategies or
-//! schemas, which live in the registry.
+//! A [`ResourceKey`] has what a client needs to build a URL path. Strategies and schemas are in the registry.
 
 /// Where a resource is served: group, version, plural, and whether it lies in namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

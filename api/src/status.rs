@@ -1,6 +1,7 @@
-//! `Status`: how the API says that a request failed, and why, in Kubernetes' words.
+//! `Status`: the API's error response, with Kubernetes' messages.
 //!
-//! Clients switch on `reason` and `code` and show `message`; tests compare all three.
+//! Clients branch on `reason` and `code` and display `message`. Tests compare all three.
+//!
 //! <https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/status/>
 
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,8 @@
-//! What is particular about one kind: the seam between the registry and `kinds/`.
+//! Kind-specific behavior: the interface between the registry and `kinds/`.
 //!
-//! In: a decoded object (and the old one on update). Out: the object as it may be stored, or the
-//! field errors that refuse it. Everything is a pure function of its arguments, time included.
-//! Schema-driven work (unknown fields, list types, patches) is not done here but from the schema
-//! table; a strategy says only what a table cannot.
+//! A strategy takes a decoded object (and the old object on an update) and returns the object to store, or the field errors that
+//! reject it. Every method is a pure function of its arguments, which include the time. Schema-driven work (unknown fields, list
+//! types, patches) uses the schema table instead; a strategy contains only what the table cannot express.
 
 use jiff::Timestamp;
 use serde_json::Value;

@@ -1,7 +1,8 @@
-//! `Table`: lists as kubectl prints them, columns and cells made on the server.
+//! `Table`: server-side printing of lists for kubectl.
 //!
-//! In: decoded objects, the time, how much of each object a row carries. Out: a `Table` of
-//! `meta.k8s.io`. Columns and cells are the kind's strategy's; everything else is the same for all.
+//! Takes decoded objects, the time and how much of each object to include in its row, and returns a `meta.k8s.io` `Table`. The
+//! kind's strategy supplies the columns and cells; the rest is the same for all kinds.
+//!
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables>
 
 use jiff::Timestamp;

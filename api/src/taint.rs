@@ -1,4 +1,4 @@
-//! Taints and who tolerates them.
+//! Taints and tolerations.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/>
 

@@ -1,4 +1,4 @@
-//! Time zones by the names that users write.
+//! Looks up time zones by name.
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 

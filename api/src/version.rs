@@ -1,4 +1,4 @@
-//! The version of Kubernetes whose API this is: what `/version`, nodes and figures say.
+//! The Kubernetes version that this API implements, as reported by `/version`, nodes and metrics.
 
 /// As in `v1.36`: the first number.
 pub const MAJOR: &str = "1";

@@ -1,7 +1,9 @@
-//! `/statusz` and `/flagz`: what a component tells of itself to whoever looks into it.
+//! `/statusz` and `/flagz`: a component's debugging endpoints.
 //!
-//! In: facts about the component and the `Accept` header of the request. Out: a text for people, or an object of
-//! `config.k8s.io`. <https://kubernetes.io/docs/reference/instrumentation/zpages/>
+//! Renders information about the component as plain text or as a `config.k8s.io` object, depending on the request's `Accept`
+//! header.
+//!
+//! <https://kubernetes.io/docs/reference/instrumentation/zpages/>
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! An expression as a tree, macros in place of the calls that they stand for.
+//! The syntax tree of an expression, with macros already expanded.
 
 use crate::{error::Issue, value::Value};
 

@@ -1,4 +1,4 @@
-//! What is wrong with an expression, and what went wrong with its evaluation.
+//! Compile errors and evaluation errors.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
-//! The evaluator: an expression and its variables become a value.
+//! The evaluator: computes the value of an expression from its variables.
 //!
-//! Errors are values until an operator needs what they stand in for: `true || x` is true whatever x is. Every step
-//! counts against a [`Budget`].
+//! Errors propagate as values until an operator needs the operand: `true || x` is true even if `x` fails. Every step is charged
+//! to a [`Budget`].
 
-mod gathered;
+mod accumulator;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +18,7 @@ use crate::{
     signatures, types,
     value::{Key, Value},
 };
-use gathered::Gathered;
+use accumulator::Accumulator;
 
 type Result = std::result::Result<Value, EvalError>;
 
@@ -369,7 +369,7 @@ impl Evaluation<'_> {
             _ => return Err(EvalError::no_such_overload()),
         };
         let is_map = matches!(range, Value::Map(_));
-        let mut gathered = Gathered::new(one.kind);
+        let mut accumulator = Accumulator::new(one.kind);
         for (key, item) in items {
             self.budget.spend(2)?;
             let single = if is_map { key.clone() } else { item.clone() };
@@ -388,10 +388,10 @@ impl Evaluation<'_> {
             if body.as_ref().is_err_and(is_fatal) {
                 return body;
             }
-            if gathered.add(key, single, body)? {
+            if accumulator.add(key, single, body)? {
                 break;
             }
         }
-        gathered.finish()
+        accumulator.finish()
     }
 }

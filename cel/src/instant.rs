@@ -1,6 +1,7 @@
-//! Moments, to the nanosecond, as `google.protobuf.Timestamp` has them.
+//! Timestamps with the nanosecond precision and the range of `google.protobuf.Timestamp`.
 //!
-//! jiff's own timestamps end a day before the year 9999 does, and the last second of that year is what many write for "never".
+//! jiff's timestamps end one day before the end of the year 9999, and the last second of that year is commonly used to mean
+//! "never".
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! JSON becomes values, guided by types where they are known, and values become JSON.
+//! Conversion between JSON and CEL values, guided by types where they are known.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Source text becomes tokens.
+//! The lexer: splits source text into tokens.
 
 use std::sync::Arc;
 

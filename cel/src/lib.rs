@@ -1,11 +1,13 @@
-//! The Common Expression Language as Kubernetes has it.
+//! The Common Expression Language (CEL) as Kubernetes uses it.
 //!
-//! In: an expression, the types of its variables, later their values. Out: a checked [`Program`], then a [`Value`] or an
-//! error, with a bound on what an evaluation may cost. Pure: no IO, no clock; what a host adds (an authorizer) it hands
-//! in. Knows nothing of Kubernetes' objects: whoever has a schema says what fields a type has ([`Types`]).
+//! An expression and the types of its variables are compiled into a checked [`Program`]. Evaluating it with values for the
+//! variables returns a [`Value`] or an error, within a cost limit. The crate is pure: no I/O and no clock, and the host passes in
+//! its extensions, such as an authorizer. It does not depend on Kubernetes objects: the caller that has a schema supplies the
+//! fields of each type ([`Types`]).
 //!
-//! Parser and evaluator are our own: the `cel` crate's evaluator knows neither optional values nor types, and its
-//! parser comes with an ANTLR runtime.
+//! The parser and evaluator are implemented here because the `cel` crate's evaluator supports neither optional values nor types,
+//! and its parser depends on an ANTLR runtime.
+//!
 //! Start at [`Program`].
 
 mod ast;
@@ -16,11 +18,11 @@ mod eval;
 mod functions;
 mod instant;
 mod json;
-mod letters;
 mod lexer;
 mod list;
 mod macros;
 mod names;
+mod nfa;
 mod operators;
 mod parser;
 mod patterns;

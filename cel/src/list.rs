@@ -1,4 +1,4 @@
-//! Lists, and what their items are to one another: Kubernetes' sets and maps are lists whose order means nothing.
+//! Lists and their list types. Kubernetes' `set` and `map` lists are unordered.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#validation-rules>
 

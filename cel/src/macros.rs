@@ -1,4 +1,4 @@
-//! Calls that are no functions: `has`, loops, `cel.bind`, `optMap`.
+//! Macros: `has`, comprehensions, `cel.bind` and `optMap`.
 
 use crate::{
     ast::{Expr, Kind, Loop, LoopKind},

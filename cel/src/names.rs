@@ -1,4 +1,4 @@
-//! What may be a name in an expression, and how other names are written there.
+//! Valid CEL identifiers, and the escaping of field names that are not valid identifiers.
 //!
 //! <https://github.com/google/cel-spec/blob/master/doc/langdef.md#syntax>
 

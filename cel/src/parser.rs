@@ -1,4 +1,4 @@
-//! Tokens become an expression.
+//! The parser: builds an expression tree from tokens.
 //!
 //! <https://github.com/google/cel-spec/blob/master/doc/langdef.md#syntax>
 

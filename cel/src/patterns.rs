@@ -1,7 +1,7 @@
-//! Regular expressions that were compiled before: that takes longer than most searches.
+//! Caches of compiled regular expressions, because compiling takes longer than most searches.
 //!
-//! An evaluation keeps its own, for a loop asks for the same at each step. All evaluations together keep those that were used
-//! last, for rules ask for the same in every object.
+//! Each evaluation has its own cache, since a loop uses the same pattern in every iteration. A shared cache holds the most
+//! recently used patterns, since rules use the same patterns for every object.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,13 +1,14 @@
-//! Regular expressions in RE2's syntax, which is what Kubernetes' users write, for an engine with a syntax of its own.
+//! Translates regular expressions from RE2 syntax, which Kubernetes users write, to the syntax of the regex engine.
 //!
-//! In: an expression as Go's `regexp` takes it. Out: the compiled expression, or what Go says of the mistake.
+//! Takes a pattern as Go's `regexp` accepts it and returns the compiled expression, or Go's error message.
+//!
 //! <https://github.com/google/re2/wiki/Syntax>
 
 use std::{ops::RangeInclusive, sync::Arc};
 
 use regex::{Regex, RegexBuilder};
 
-use crate::letters::Letters;
+use crate::nfa::Nfa;
 
 /// Most that one repetition may ask for.
 const REPEAT_MAX: u32 = 1000;
@@ -23,7 +24,7 @@ pub struct Expression(Arc<Engine>);
 #[derive(Debug)]
 enum Engine {
     Bytes(Regex),
-    Letters(Letters),
+    Nfa(Nfa),
 }
 
 impl Expression {
@@ -32,7 +33,7 @@ impl Expression {
     pub fn is_match(&self, text: &str) -> bool {
         match &*self.0 {
             Engine::Bytes(regex) => regex.is_match(text),
-            Engine::Letters(letters) => letters.is_match(text),
+            Engine::Nfa(nfa) => nfa.is_match(text),
         }
     }
 
@@ -41,7 +42,7 @@ impl Expression {
     pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         match &*self.0 {
             Engine::Bytes(regex) => regex.find_iter(text).take(most).map(|found| found.as_str()).collect(),
-            Engine::Letters(letters) => letters.find_each(text).take(most).collect(),
+            Engine::Nfa(nfa) => nfa.find_each(text).take(most).collect(),
         }
     }
 
@@ -50,7 +51,7 @@ impl Expression {
     pub fn size(&self) -> usize {
         match &*self.0 {
             Engine::Bytes(regex) => regex.as_str().len(),
-            Engine::Letters(letters) => letters.steps(),
+            Engine::Nfa(nfa) => nfa.steps(),
         }
     }
 }
@@ -67,8 +68,8 @@ pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
     match RegexBuilder::new(&translation.out).size_limit(ENGINE_BYTES_MAX).dfa_size_limit(SEARCH_BYTES_MAX).build() {
         Ok(regex) => Ok(Expression(Arc::new(Engine::Bytes(regex)))),
         Err(regex::Error::CompiledTooBig(_)) => {
-            let letters = Letters::compile(&translation.out).map_err(told)?;
-            Ok(Expression(Arc::new(Engine::Letters(letters))))
+            let nfa = Nfa::compile(&translation.out).map_err(told)?;
+            Ok(Expression(Arc::new(Engine::Nfa(nfa))))
         }
         Err(error) => Err(told(error.to_string())),
     }
@@ -385,7 +386,7 @@ mod tests {
     fn large_expressions_are_no_work() {
         let label = r"^\p{L}([\p{L}\p{N}-]{0,62}\.){1,5}\p{L}{0,62}$";
         let expression = compile_expression(label).unwrap_or_else(|error| panic!("{error}"));
-        assert!(matches!(*expression.0, Engine::Letters(_)));
+        assert!(matches!(*expression.0, Engine::Nfa(_)));
         assert!(expression.is_match("straße-1.köln") && !expression.is_match("straße_1.köln"));
         let words = compile_expression(r"\p{L}{1,400}").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(words.find("ein, zwei, drei", 2), ["ein", "zwei"]);

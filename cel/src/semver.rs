@@ -1,4 +1,4 @@
-//! `kubernetes.Semver`: semantic versions, in their order.
+//! `kubernetes.Semver`: parsing and ordering of semantic versions.
 
 use std::{cmp::Ordering, fmt};
 

@@ -1,7 +1,7 @@
-//! What functions there are: one line each in `signatures.txt`.
+//! Function signatures, one per line in `signatures.txt`.
 //!
-//! `function(arguments) result` is called bare, `type.function(arguments) result` on a value. A name such as
-//! `sets.contains` that no type begins with is bare too. `A` and `B` are parameters.
+//! `function(arguments) result` is a global function, and `type.function(arguments) result` is a method. A name such as
+//! `sets.contains`, whose prefix is not a type, is also a global function. `A` and `B` are type parameters.
 
 use std::{collections::HashMap, sync::LazyLock};
 

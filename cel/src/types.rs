@@ -1,4 +1,4 @@
-//! Types of expressions, and who knows the fields of objects.
+//! CEL types, and the provider of object field types.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 

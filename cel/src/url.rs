@@ -1,6 +1,8 @@
-//! URLs as Kubernetes reads them: the parts as they were written. Nothing is made canonical, no port is left out.
+//! URL parsing as in Kubernetes: components are kept as written, without normalization or removal of default ports.
 //!
-//! RFC 3986, with the liberties that Go takes: <https://pkg.go.dev/net/url#Parse>
+//! Follows RFC 3986 with Go's deviations from it.
+//!
+//! <https://pkg.go.dev/net/url#Parse>
 
 use std::collections::BTreeMap;
 

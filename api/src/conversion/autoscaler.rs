@@ -1,7 +1,7 @@
-//! HorizontalPodAutoscaler: v1, stored as v2.
+//! Conversion of HorizontalPodAutoscaler between v1 and the storage version, v2.
 //!
-//! v1 knows one metric, the CPU's utilization. All others, the behaviour and the conditions travel
-//! in annotations under Kubernetes' names, in the forms that it gives them.
+//! v1 has a single metric, CPU utilization. The other metrics, the behavior and the conditions are carried in annotations, with
+//! the names and formats that Kubernetes uses.
 
 use serde_json::{Map, Value, json};
 

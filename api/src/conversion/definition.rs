@@ -1,6 +1,6 @@
-//! CustomResourceDefinition: `apiextensions.k8s.io/v1beta1`, in which kube-apiserver stores it, as v1.
+//! Conversion of a CRD from `apiextensions.k8s.io/v1beta1`, the version in which kube-apiserver stores it, to v1.
 //!
-//! What all versions of a definition have in common stands beside them there, not in each.
+//! In v1beta1, settings that all versions of a CRD share are at the top level of the spec instead of in each version.
 
 use serde_json::{Map, Value, json};
 

@@ -1,4 +1,4 @@
-//! Event: `events.k8s.io/v1`, stored as the core group's.
+//! Conversion of Event between `events.k8s.io/v1` and the core group's type, which is the one that is stored.
 
 use serde_json::Value;
 

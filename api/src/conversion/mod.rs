@@ -1,7 +1,7 @@
-//! Between the versions of one resource: the one that is stored and the others that are served.
+//! Conversion between the storage version of a resource and its other served versions.
 //!
-//! Pure functions on decoded objects. What one version has no field for survives a round trip in
-//! annotations, as in Kubernetes.
+//! These are pure functions on decoded objects. As in Kubernetes, data for which a version has no field is kept in annotations so
+//! that it survives a round trip.
 
 pub mod autoscaler;
 pub mod definition;

@@ -1,4 +1,4 @@
-//! Kubernetes' own groups, which nobody extends unasked: an annotation says who has approved it.
+//! The approval annotation that a CRD needs in order to extend one of Kubernetes' protected API groups.
 //!
 //! <https://github.com/kubernetes/enhancements/pull/1111>
 
@@ -49,7 +49,7 @@ impl Approval {
 }
 
 /// Tells it in the definition's status.
-pub fn tell(definition: &mut Value, now: Timestamp) {
+pub fn set_approval_condition(definition: &mut Value, now: Timestamp) {
     let (status, reason, message) = match Approval::of(definition) {
         None => return,
         Some(Approval::Given(message)) => ("True", "ApprovedAnnotation", message),
@@ -69,7 +69,7 @@ mod tests {
     fn protected_groups_say_who_has_approved_them() {
         let condition = |group: &str, said: &str| {
             let mut definition = json!({ "metadata": { "annotations": { APPROVAL: said } }, "spec": { "group": group } });
-            tell(&mut definition, Timestamp::UNIX_EPOCH);
+            set_approval_condition(&mut definition, Timestamp::UNIX_EPOCH);
             let condition = &definition["status"]["conditions"][0];
             format!("{} {}", condition["status"].as_str().unwrap_or("none"), condition["reason"].as_str().unwrap_or_default())
         };

@@ -1,6 +1,7 @@
-//! Whether the authority of a webhook that converts objects is one.
+//! Validation of a conversion webhook's CA bundle.
 //!
-//! In: `caBundle`, certificates as PEM in base64. Out: why nobody could be verified by it, in the words of Kubernetes' clients.
+//! Takes `caBundle` (base64-encoded PEM certificates) and returns the reason why it cannot be used to verify a server, with the
+//! error text of Kubernetes' clients.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;

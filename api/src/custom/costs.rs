@@ -1,7 +1,8 @@
-//! What the rules of a schema may cost at most: kube-apiserver refuses a definition whose rules could keep it busy.
+//! Cost limits for the CEL validation rules of a schema. kube-apiserver rejects a CRD whose rules could be too expensive.
 //!
-//! In: a schema. Out: a [`FieldError`] for each rule that costs too much, and for all of them together. Sizes follow from
-//! `maxItems`, `maxProperties` and `maxLength`, and where they are missing from how much a request can hold.
+//! Returns a [`FieldError`] for each rule whose estimated cost is over the limit, and one if the total is. Sizes are derived from
+//! `maxItems`, `maxProperties` and `maxLength`, or from the maximum request size where those are missing.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#resource-use-by-validation-functions>
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
@@ -35,13 +36,13 @@ pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
     declare(schema, "self", true, &mut types);
     let mut costs = Costs { types: Arc::new(types), found: Vec::new() };
     costs.node(schema, "self", path, Some(1), &extent);
-    judge(costs.found, path)
+    check_limits(costs.found, path)
 }
 
 /// Cost of an expression, where it stands, and what it is called.
 type Cost = (u64, String, &'static str);
 
-fn judge(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
+fn check_limits(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
     let dear = found.iter().filter(|(cost, ..)| *cost > RULE_MAX);
     let mut errors: Vec<FieldError> =
         dear.map(|(cost, at, what)| FieldError::forbidden(at, exceeds(what, *cost, RULE_MAX))).collect();

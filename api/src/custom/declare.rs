@@ -1,7 +1,7 @@
-//! Declarations for CEL from structural schemas.
+//! CEL type declarations derived from structural schemas.
 //!
-//! In: a schema. Out: its type, and a table of the object types below it. Fields that an expression cannot name are
-//! left out, and those of which the schema says nothing.
+//! Returns the type of a schema and a table of its nested object types. Fields that an expression cannot name, and fields that
+//! the schema does not describe, are omitted.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! Bodies and patches of custom resources.
+//! Decoding of request bodies and patches for custom resources.
 //!
-//! In: JSON and the version of a definition. Out: the object, pruned and with its metadata as every object's, with a
-//! note on each unknown or repeated field; or the Status that refuses it.
+//! Takes JSON and a CRD version. Returns the pruned object, with its metadata normalized like that of any other object and a
+//! warning for each unknown or duplicate field, or the Status that rejects it.
 
 use serde_json::{Map, Value};
 
@@ -188,43 +188,43 @@ pub fn clean_embedded(value: &mut Value, schema: &Schema) {
         if embedded(value, schema, &Path::ROOT, &mut Vec::new()).is_ok() {
             return;
         }
-        mend_embedded(value, schema);
+        repair_embedded(value, schema);
     }
 }
 
 /// Takes what no object has out of those inside an object. It may be there where that was stored before the definition said that they
 /// are objects; it could neither be read nor changed else.
-pub fn mend_embedded(value: &mut Value, schema: &Schema) {
+pub fn repair_embedded(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
-                mend(map);
+                repair(map);
             }
             for (name, value) in map.iter_mut() {
                 if let Some(field) = schema.member(name) {
-                    mend_embedded(value, field);
+                    repair_embedded(value, field);
                 }
             }
         }
         Value::Array(items) => {
             if let Some(item_schema) = &schema.items {
-                items.iter_mut().for_each(|item| mend_embedded(item, item_schema));
+                items.iter_mut().for_each(|item| repair_embedded(item, item_schema));
             }
         }
         _ => {}
     }
 }
 
-fn mend(object: &mut Map<String, Value>) {
+fn repair(object: &mut Map<String, Value>) {
     object.retain(|name, value| !matches!(name.as_str(), "apiVersion" | "kind") || value.is_string());
     match object.get_mut("metadata") {
-        Some(Value::Object(metadata)) => mend_metadata(metadata),
+        Some(Value::Object(metadata)) => repair_metadata(metadata),
         _ => drop(object.remove("metadata")),
     }
 }
 
 /// Takes fields out of metadata that are not what they are in any object's.
-fn mend_metadata(metadata: &mut Map<String, Value>) {
+fn repair_metadata(metadata: &mut Map<String, Value>) {
     metadata.retain(|name, value| {
         let mut alone = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
         clean_metadata(&mut alone, "").is_ok()
@@ -233,11 +233,11 @@ fn mend_metadata(metadata: &mut Map<String, Value>) {
 
 /// Takes labels and annotations out of an object that are no texts. They may be stored from before anybody looked at them, and the
 /// object could neither be read nor deleted with them.
-pub fn mend_own_metadata(object: &mut Value) {
+pub fn repair_own_metadata(object: &mut Value) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
     let has_others = |field: &Value| field.as_object().is_some_and(|texts| texts.values().any(|text| !text.is_string()));
     if ["labels", "annotations"].iter().filter_map(|name| metadata.get(*name)).any(has_others) {
-        mend_metadata(metadata);
+        repair_metadata(metadata);
     }
 }
 
@@ -333,7 +333,7 @@ mod tests {
             (json!({"kind": "K", "metadata": "x"}), json!({"kind": "K"})),
         ] {
             let mut object = json!({"e": [stored]});
-            mend_embedded(&mut object, schema);
+            repair_embedded(&mut object, schema);
             assert_eq!(object, json!({"e": [read]}));
         }
     }

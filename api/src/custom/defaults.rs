@@ -1,4 +1,4 @@
-//! Defaults of a structural schema: what they must be, and how objects get them.
+//! Defaults in a structural schema: validating them, and applying them to objects.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#defaulting>
 

@@ -1,7 +1,7 @@
-//! A CustomResourceDefinition, read into what serving its objects needs.
+//! The parsed form of a CRD, with everything needed to serve its custom resources.
 //!
-//! In: the stored object. Out: [`Definition`] with a [`Version`] for each version. Of the hundreds of definitions that a cluster may
-//! have few are in use at a time: schemas are parsed and rules compiled when they are first needed.
+//! A stored CRD becomes a [`Definition`] with one [`Version`] for each version. A cluster may have hundreds of CRDs of which few
+//! are in use at a time, so schemas are parsed and rules are compiled on first use.
 
 use std::sync::{
     Arc, OnceLock,

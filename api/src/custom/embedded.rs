@@ -1,4 +1,4 @@
-//! Objects inside an object (`x-kubernetes-embedded-resource`): each says what it is, and has metadata that any object may have.
+//! Validation of embedded resources (`x-kubernetes-embedded-resource`): each needs an `apiVersion`, a `kind` and valid metadata.
 
 use serde_json::{Map, Value};
 
@@ -14,12 +14,12 @@ use crate::{
 #[must_use]
 pub fn validate_embedded(value: &Value, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    look(value, schema, &Path::ROOT, &mut errors);
+    visit(value, schema, &Path::ROOT, &mut errors);
     errors.truncate(ERRORS_MAX);
     errors
 }
 
-fn look(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+fn visit(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldError>) {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
@@ -27,14 +27,14 @@ fn look(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<FieldE
             }
             for (name, value) in map {
                 if let Some(field) = schema.member(name) {
-                    look(value, field, &schema.step(path, name), errors);
+                    visit(value, field, &schema.step(path, name), errors);
                 }
             }
         }
         Value::Array(items) => {
             let Some(schema) = &schema.items else { return };
             for (index, item) in items.iter().enumerate() {
-                look(item, schema, &Path::Index(path, index), errors);
+                visit(item, schema, &Path::Index(path, index), errors);
             }
         }
         _ => {}

@@ -1,6 +1,6 @@
-//! The versions of a custom resource, as owners of fields see them.
+//! The versions of a custom resource, for field management.
 //!
-//! A webhook that converts cannot be asked here: to the owners its versions look alike.
+//! A conversion webhook cannot be called from here, so field management treats all versions of a CRD that has one as identical.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::managed::{
 
 /// Calls with a version's schema as ownership of fields sees it.
 pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&Owned<'_>) -> R) -> R {
-    let always = Arc::default();
+    let implicit = Arc::default();
     match version.schema() {
         Some(schema) => {
             let root = shape::Root(schema);
-            call(&Owned { node: Node { kind: Kind::Object(&root), atomic: false }, always })
+            call(&Owned { node: Node { kind: Kind::Object(&root), atomic: false }, implicit })
         }
-        None => call(&Owned { node: Node::ANY, always }),
+        None => call(&Owned { node: Node::ANY, implicit }),
     }
 }
 

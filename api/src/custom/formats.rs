@@ -1,4 +1,4 @@
-//! The formats of text that Kubernetes checks, as `kube-openapi` reads them; others are let through.
+//! The string formats that Kubernetes validates, as `kube-openapi` interprets them. Other formats accept any value.
 
 use std::{collections::BTreeMap, net::Ipv6Addr, sync::LazyLock};
 

@@ -1,6 +1,7 @@
-//! The JSONPath of printer columns, scale paths and selectable fields.
+//! JSONPath for printer columns, scale paths and selectable fields.
 //!
-//! In: a path such as `.status.conditions[?(@.type=="Ready")].status`. Out: the values that it leads to, in order.
+//! Evaluates a path such as `.status.conditions[?(@.type=="Ready")].status` and returns the matching values in order.
+//!
 //! <https://kubernetes.io/docs/reference/kubectl/jsonpath/>
 
 use serde_json::Value;
@@ -183,7 +184,7 @@ fn unquote(text: &str) -> Option<String> {
 fn bracket(inner: &str, is_in_filter: bool) -> Result<Step, String> {
     if let Some(filter) = inner.strip_prefix("?(").and_then(|filter| filter.strip_suffix(')')) {
         // kubectl's parser ends a filter at the first bracket that closes. Here each one would take its part of the stack.
-        return if is_in_filter { Err("a filter within a filter".to_owned()) } else { filter_step(filter) };
+        return if is_in_filter { Err("nested filters are not supported".to_owned()) } else { filter_step(filter) };
     }
     if inner == "*" {
         return Ok(Step::Wildcard);

@@ -1,4 +1,4 @@
-//! Lists that are sets, or maps by keys of their items.
+//! Validation of lists whose `x-kubernetes-list-type` is `set` or `map`.
 
 use std::collections::HashMap;
 

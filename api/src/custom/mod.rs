@@ -1,8 +1,8 @@
-//! Custom resources: kinds that a CustomResourceDefinition adds at run time.
+//! Custom resources: kinds that a CustomResourceDefinition (CRD) adds at run time.
 //!
-//! In: definitions and objects as JSON. Out: what the registry's entries of built-in kinds also give: decoded, pruned
-//! and defaulted objects, field errors, table rows, OpenAPI. Pure; the API server decides what is served now.
-//! Start at [`definition`] (what a definition says) and [`schema`] (what its objects look like).
+//! Takes CRDs and objects as JSON and provides what registry entries provide for built-in kinds: decoding, pruning, defaulting,
+//! field errors, table rows and OpenAPI. The module is pure; the API server decides which resources are served. Start at
+//! [`definition`] (the parsed CRD) and [`schema`] (the schema of its objects).
 
 pub mod approval;
 pub mod ca_bundle;

@@ -1,7 +1,7 @@
-//! Whether a definition's names are free, and the conditions that follow.
+//! Name conflicts between CRDs, and the resulting conditions.
 //!
-//! In: a definition, the names that others of its group have, the time. Out: `status.acceptedNames` and the conditions
-//! NamesAccepted and Established. Two definitions of one group never share a plural, singular, short name or kind.
+//! Given a CRD, the names used by the other CRDs of its group and the time, computes `status.acceptedNames` and the NamesAccepted
+//! and Established conditions. Two CRDs in a group never share a plural, singular, short name or kind.
 
 use std::collections::BTreeSet;
 
@@ -81,7 +81,7 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
     } else if !established {
         set_condition(&mut next, "Established", "False", "NotAccepted", "not all names are accepted", now);
     }
-    approval::tell(&mut next, now);
+    approval::set_approval_condition(&mut next, now);
     next["status"]["acceptedNames"] = names.to_value();
     match structural::condition_message(&object["spec"]) {
         Some(message) => set_condition(&mut next, "NonStructuralSchema", "True", "Violations", &message, now),

@@ -1,7 +1,7 @@
 //! Custom resources in OpenAPI documents.
 //!
-//! In: a served version. Out: its schema as version 2 or 3 of OpenAPI has it. Version 2 cannot say everything that a
-//! definition can, and kubectl misreads what it half says: that is left out.
+//! Renders the schema of a served version as OpenAPI v2 or v3. v2 cannot express everything that a CRD can, and kubectl
+//! misinterprets partly expressed constraints, so those are omitted.
 
 use serde_json::{Map, Value, json};
 

@@ -1,4 +1,4 @@
-//! What checking a value against a schema comes to: mistakes, and how much fits.
+//! The result of validating a value against a schema: the errors, and how much of the schema matched.
 
 use serde_json::{Value, json};
 

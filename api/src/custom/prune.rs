@@ -1,6 +1,7 @@
-//! Fields that a schema does not know are taken out, and nulls that it does not allow.
+//! Pruning: removes fields that a schema does not declare and nulls that it does not allow.
 //!
-//! In: an object and its schema. Out: the object, cleaned, and the paths of what was taken out.
+//! Returns the pruned object and the paths of the removed fields.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#field-pruning>
 
 use serde_json::Value;

@@ -1,9 +1,9 @@
-//! Registry entries of custom resources.
+//! Registry entries for custom resources.
 //!
-//! An entry is `&'static` like every other: one for each distinct shape (names, scope, version, subresources) that a
-//! server has seen, kept for the server's life, with a strategy whose definition is swapped. A definition that
-//! comes and goes in the same shape takes no more memory; shapes are at most [`SHAPES_MAX`].
-//! One more entry for each definition is for the objects as they lie in the store, in whatever version.
+//! Like every registry entry, these are `&'static`. There is one for each distinct shape (names, scope, version, subresources)
+//! that the server has seen. It lives as long as the server, and the CRD in its strategy is swapped on a change. Deleting and
+//! recreating a CRD with the same shape therefore uses no more memory, and there are at most [`SHAPES_MAX`] shapes. Each CRD has
+//! one more entry for its objects as they are stored, in any version.
 
 use std::{
     collections::HashMap,

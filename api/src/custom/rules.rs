@@ -1,7 +1,8 @@
-//! `x-kubernetes-validations`: rules in CEL on every level of a schema.
+//! `x-kubernetes-validations`: CEL validation rules at any level of a schema.
 //!
-//! In: a schema, compiled once into [`Rules`]; then an object and the one that it replaces. Out: a [`FieldError`] for
-//! each rule that does not hold. All rules of an object share one budget.
+//! A schema is compiled once into [`Rules`]. Validating an object against them, together with the object that it replaces,
+//! returns a [`FieldError`] for each rule that fails. All rules of an object share one cost budget.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#validation-rules>
 
 mod compile;

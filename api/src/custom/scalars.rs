@@ -1,4 +1,4 @@
-//! Restrictions on texts, numbers and choices, in the words of Kubernetes' OpenAPI validator.
+//! Validation of string, number and enum constraints, with the messages of Kubernetes' OpenAPI validator.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! What the scale subresource asks of an object, whatever its schema says: numbers of replicas are numbers, a selector is text.
+//! Validation that the scale subresource requires regardless of the schema: replica counts are integers and the selector is a
+//! string.
 
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
-//! A CRD's `openAPIV3Schema` as a tree that is walked again and again: pruning, defaults, validation.
+//! A CRD's `openAPIV3Schema`, parsed into a tree for repeated traversal by pruning, defaulting and validation.
 //!
-//! In: the schema as JSON. Out: [`Schema`], patterns compiled. Whether it is structural is judged apart, in
-//! `structural.rs`; reading never refuses what the API's own validation has let through.
+//! Parses JSON into a [`Schema`] with compiled patterns. `structural.rs` checks separately whether the schema is structural.
+//! Parsing never rejects a schema that passed API validation.
 
 use std::{collections::BTreeMap, fmt};
 

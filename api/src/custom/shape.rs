@@ -1,4 +1,4 @@
-//! A structural schema as ownership sees it: server-side apply of custom resources.
+//! Adapts a structural schema for field management, which gives custom resources server-side apply.
 
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
-//! The strategy of custom resources: what a definition says, behind the seam that built-in kinds have too.
+//! The strategy for custom resources: implements the same interface as the built-in kinds from the contents of a CRD.
 //!
-//! A strategy lives as long as the process; what it knows is swapped when the definition changes. A request takes
-//! [`CustomStrategy::current`] once and sees one definition from beginning to end of each decision.
+//! A strategy lives as long as the process, and its state is swapped when the CRD changes. A request calls
+//! [`CustomStrategy::current`] once, so that each decision is based on a single version of the CRD.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -139,10 +139,10 @@ impl Served {
     /// # Errors
     /// Its metadata is none.
     pub fn clean_stored(&self, object: &mut Value) -> Result<(), Status> {
-        decode::mend_own_metadata(object);
+        decode::repair_own_metadata(object);
         if self.prune(object).is_err() {
             if let Some(schema) = self.version().schema() {
-                decode::mend_embedded(object, schema);
+                decode::repair_embedded(object, schema);
             }
             self.prune(object)?;
         }

@@ -1,7 +1,8 @@
-//! Whether a schema is structural: every value has one type, stated outside of combinations.
+//! Checks that a schema is structural: every value has one type, declared outside `allOf`, `anyOf`, `oneOf` and `not`.
 //!
-//! In: a schema and its path. Out: a [`FieldError`] for each rule that it breaks, sorted. A CRD that breaks one
-//! is not accepted; one that was stored before carries the condition `NonStructuralSchema`.
+//! Returns a sorted list with a [`FieldError`] for each violation. A CRD with a violation is rejected; one that is already stored
+//! gets the `NonStructuralSchema` condition.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#specifying-a-structural-schema>
 
 use serde_json::Value;

@@ -1,7 +1,6 @@
-//! Whether a value is of a schema, in the words of Kubernetes' OpenAPI validator.
+//! Validation of a value against a schema, with the messages of Kubernetes' OpenAPI validator.
 //!
-//! In: a value and its schema. Out: a [`FieldError`] for each restriction that it breaks. Rules in CEL are not
-//! judged here, `kontiki-cel` does that.
+//! Returns a [`FieldError`] for each violated constraint. CEL rules are not evaluated here; `kontiki-cel` does that.
 
 use serde_json::Value;
 

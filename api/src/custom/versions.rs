@@ -1,4 +1,4 @@
-//! The order of versions: stable before beta before alpha, newer before older, others last by name.
+//! Version priority: stable before beta before alpha, newer before older, and all other names last in alphabetical order.
 
 use std::cmp::Reverse;
 

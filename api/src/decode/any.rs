@@ -1,4 +1,4 @@
-//! Any JSON, with a note on each field that is given twice.
+//! Parses arbitrary JSON and records each duplicate field.
 
 use std::fmt;
 

@@ -1,15 +1,15 @@
-//! Request bodies become objects.
+//! Decoding of request bodies into objects.
 //!
-//! In: JSON bytes and the type that the endpoint expects. Out: the object, cleaned of what its type
-//! does not know, with the warnings that the request deserves; or the Status that refuses it, in the
-//! words of Kubernetes' decoder, because people search for them.
-//! Invariant: a decoded object has only fields of its type, each of the type's shape.
+//! Takes JSON bytes and the type that the endpoint expects. Returns the object without unknown fields, together with any
+//! warnings, or the Status that rejects it. Error messages match those of Kubernetes' decoder, because users search for them.
+//!
+//! Invariant: a decoded object contains only fields of its type, each with the declared shape.
 
 mod any;
+mod mismatch;
 mod scalar;
 mod syntax;
 mod walk;
-mod words;
 
 use serde_json::{Map, Value};
 
@@ -19,14 +19,14 @@ use crate::schema::{self, Type};
 use crate::status::Status;
 
 pub(crate) use any::parse;
+pub(crate) use mismatch::go_value;
+pub use mismatch::not_an_object;
 pub(crate) use scalar::is_zero;
 pub use scalar::{read_base64, read_time};
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
 use walk::Findings;
 pub(crate) use walk::{walk_changes, walk_text, walk_value};
-pub(crate) use words::go_value;
-pub use words::not_an_object;
 
 /// Where Kubernetes looks for the kind of a deletion's options, as it says where it finds another.
 const OPTIONS_SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
@@ -107,7 +107,7 @@ pub struct Decoded {
 /// field that is unknown or given twice.
 pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
     match walk_text(body, expected.type_) {
-        Ok(walked) => judge(walked, expected, validation),
+        Ok(walked) => into_decoded(walked, expected, validation),
         // Go decodes `null`, which an empty YAML document converts to, as an object without fields.
         Err(_) if body.trim_ascii() == b"null" => decode_object(Map::new(), expected, validation),
         Err(error) => Err(unparsable(expected.kind, body, &error)),
@@ -119,10 +119,10 @@ pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) 
 /// # Errors
 /// As [`decode`].
 pub fn decode_object(object: Map<String, Value>, expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
-    judge(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
+    into_decoded(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
 }
 
-fn judge(
+fn into_decoded(
     (mut object, findings): (Value, Findings),
     expected: Expected<'_>,
     validation: FieldValidation,

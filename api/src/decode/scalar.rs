@@ -1,4 +1,4 @@
-//! Values without fields: whether they are of their type, and the form in which they are written.
+//! Type checks and canonical forms of scalar values.
 
 use base64::{
     Engine,
@@ -9,22 +9,22 @@ use base64::{
 use kontiki_cel::Instant;
 use serde_json::{Map, Value};
 
-use super::words::{go_number, go_value};
+use super::mismatch::{go_number, go_value};
 use crate::schema::{self, Scalar, Shape};
 
-pub(super) enum Refusal {
+pub(super) enum ScalarError {
     /// Another JSON type.
     Mismatch(Value),
     /// The right JSON type with a malformed content.
     Text(String),
 }
 
-pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, Refusal> {
+pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError> {
     match (scalar, &value) {
         (Scalar::String, Value::String(_)) | (Scalar::Boolean, Value::Bool(_)) | (Scalar::Double, Value::Number(_)) => Ok(value),
         (Scalar::Int32, Value::Number(number)) => match number.as_i64() {
             Some(number) if i32::try_from(number).is_ok() => Ok(value),
-            _ => Err(Refusal::Mismatch(value)),
+            _ => Err(ScalarError::Mismatch(value)),
         },
         (Scalar::Int64, Value::Number(number)) if number.is_i64() => Ok(value),
         (Scalar::IntOrString, Value::String(_)) => Ok(value),
@@ -33,7 +33,7 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, Refusal> {
         }
         (Scalar::IntOrString, other) => {
             let got = go_number(other, &Shape::Scalar(Scalar::Int32));
-            Err(Refusal::Text(format!("json: cannot unmarshal {got} into Go value of type int32")))
+            Err(ScalarError::Text(format!("json: cannot unmarshal {got} into Go value of type int32")))
         }
         // A quantity given as a number is text from here on.
         (Scalar::Quantity, Value::Number(number)) => quantity(&number.to_string()),
@@ -44,19 +44,19 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, Refusal> {
             Err(_) => bytes(text),
         },
         (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
-            read_time(text, scalar == Scalar::MicroTime).map(Value::String).map_err(Refusal::Text)
+            read_time(text, scalar == Scalar::MicroTime).map(Value::String).map_err(ScalarError::Text)
         }
         (Scalar::Time | Scalar::MicroTime, other) => {
-            Err(Refusal::Text(format!("json: cannot unmarshal {} into Go value of type string", go_value(other))))
+            Err(ScalarError::Text(format!("json: cannot unmarshal {} into Go value of type string", go_value(other))))
         }
-        _ => Err(Refusal::Mismatch(value)),
+        _ => Err(ScalarError::Mismatch(value)),
     }
 }
 
-pub(super) fn quantity(text: &str) -> Result<Value, Refusal> {
+pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
     match crate::quantity::canonical(text) {
         Ok(text) => Ok(text.into()),
-        Err(error) => Err(Refusal::Text(error.to_string())),
+        Err(error) => Err(ScalarError::Text(error.to_string())),
     }
 }
 
@@ -67,10 +67,10 @@ pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     lenient.decode(text.replace(['\r', '\n'], "")).ok()
 }
 
-fn bytes(text: &str) -> Result<Value, Refusal> {
+fn bytes(text: &str) -> Result<Value, ScalarError> {
     match read_base64(text) {
         Some(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
-        None => Err(Refusal::Text(format!("illegal base64 data at input byte {}", illegal_byte(text.as_bytes())))),
+        None => Err(ScalarError::Text(format!("illegal base64 data at input byte {}", illegal_byte(text.as_bytes())))),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Mistakes in JSON, in the words of Go's decoder: what people who use Kubernetes know and search for.
+//! JSON syntax errors with the messages of Go's decoder, which Kubernetes users recognize and search for.
 
 use serde_json::error::Category;
 

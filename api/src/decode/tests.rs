@@ -1,4 +1,4 @@
-//! Bodies that are decoded, refused or warned of, in the decoder's words.
+//! Tests of decoding: accepted bodies, rejections and warnings, with the exact messages.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::registry;

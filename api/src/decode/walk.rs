@@ -1,9 +1,9 @@
-//! One pass over JSON that checks it against a type, cleans it and notes what was wrong.
+//! A single pass over JSON that checks it against a type, normalizes it and records any problems.
 //!
-//! The same walk serves bytes (through serde_json's parser, so that the same field given twice is
-//! seen) and values (after a patch). What Kubernetes' encoder leaves out is left out: nulls, empty lists
-//! and maps that the type does not require, zero values that say no more than absence. What it always
-//! writes is there. So equal objects have equal bytes, and defaults and validation see what Kubernetes' do.
+//! The same traversal handles bytes (through serde_json's parser, so that duplicate fields are detected) and values (after a
+//! patch). It omits what Kubernetes' encoder omits: nulls, empty lists and maps that the type does not require, and zero values
+//! that are equivalent to absence. It adds what that encoder always writes. As a result equal objects have equal bytes, and
+//! defaulting and validation see the same input as in Kubernetes.
 
 use std::fmt;
 
@@ -11,9 +11,9 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use serde_json::{Map, Number, Value};
 
 use super::{
-    scalar::{Refusal, convert, is_zero, zero},
+    mismatch::{converter_mismatch, embedded, go_number, go_type_of_field, go_value},
+    scalar::{ScalarError, convert, is_zero, zero},
     syntax::go_syntax_error,
-    words::{converter_mismatch, embedded, go_number, go_type_of_field, go_value},
 };
 use crate::{
     kinds::common::items_mut,
@@ -211,7 +211,7 @@ impl Walk<'_> {
         };
         match convert(*scalar, value) {
             Ok(value) => Some(value),
-            Err(Refusal::Mismatch(value)) => match (self.context.dialect, scalar, value.as_i64()) {
+            Err(ScalarError::Mismatch(value)) => match (self.context.dialect, scalar, value.as_i64()) {
                 // The converter cuts off what does not fit, and validation sees what is left.
                 (Dialect::Converter, Scalar::Int32, Some(number)) => Some((number as i32).into()),
                 _ => {
@@ -219,7 +219,7 @@ impl Walk<'_> {
                     None
                 }
             },
-            Err(Refusal::Text(text)) => {
+            Err(ScalarError::Text(text)) => {
                 let is_wrapped = self.context.dialect == Dialect::Converter && *scalar == Scalar::Bytes;
                 self.context.error(|_| if is_wrapped { format!("error decoding from json: {text}") } else { text });
                 None

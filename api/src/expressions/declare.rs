@@ -1,4 +1,4 @@
-//! What fields the objects of a kind have, as expressions see them.
+//! CEL type declarations for the fields of a kind.
 
 use std::collections::BTreeMap;
 

@@ -1,18 +1,19 @@
-//! Expressions about a request: what they may name, and what is wrong with one when it is written down.
+//! CEL expressions over a request: the variables that they can use, and their validation when they are stored.
 //!
-//! In: the source of a match condition, or of a part of an admission policy, and what is declared around it. Out:
-//! nothing, or why it cannot be: it is no expression, names what is not there, or is of the wrong type.
+//! Takes the source of a match condition or of part of an admission policy, and the declarations in scope. Reports syntax errors,
+//! undeclared references and a wrong result type.
+//!
 //! <https://kubernetes.io/docs/reference/using-api/cel/>
 
 mod declare;
-mod mistake;
+mod error;
 pub mod typecheck;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use kontiki_cel::{Environment, Type, TypeTable, Types};
 
-pub use mistake::{Mistake, compile};
+pub use error::{CompileError, compile};
 
 /// Object type of `request`.
 const REQUEST: &str = "kubernetes.AdmissionRequest";
@@ -135,7 +136,7 @@ impl Scope {
     ///
     /// # Errors
     /// Why it is none, or not one that may be returned, in kube-apiserver's words.
-    pub fn check(&self, source: &str, returns: Returns) -> Result<Type, Mistake> {
+    pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
         let judge = |type_: &Type| match returns.allows(type_) {
             true => Ok(()),
             false => Err(format!("must evaluate to {} but got {type_}", returns.words())),

@@ -1,6 +1,6 @@
-//! What a ValidatingAdmissionPolicy's status says of its expressions: how they fare with the kinds that they are about.
+//! Type checking for the status of a ValidatingAdmissionPolicy: checks its expressions against the kinds that it matches.
 //!
-//! A warning stops nothing: a field may be there that the schema does not know.
+//! The resulting warnings block nothing, because an object may have a field that the schema does not declare.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,11 @@
-//! How Kubernetes quotes a value in a message: as its own types have it, not as clients write it.
+//! Formats values in messages as Kubernetes does: as its internal types, not as the versioned types that clients send.
 //!
-//! A server of Kubernetes' keeps objects in types without a version, whose fields have Go's names, their own order, and are
-//! there also where nobody has written them. Where a message quotes a whole structure, or tells what differs between two,
-//! clients see those. The facts are v1.36's, in the text beside this file: types by their package, one line a field with
-//! its name, the name that clients know where it is not the same with a small letter, and its shape; `*` can be null, `+` has
-//! its fields among those of the type around it, `omit` is left out while it is empty.
+//! kube-apiserver holds objects in unversioned types whose fields have Go names and their own order, and are present even when
+//! unset. Clients see these types when a message quotes a whole struct or shows a diff of two.
+//!
+//! The text file in this directory describes the types of v1.36, grouped by package. Each line is one field: its name, its JSON
+//! name if that is not the same name with a lowercase initial, and its shape. `*` marks a nullable field, `+` a field that is
+//! inlined into the enclosing type, and `omit` a field that is omitted when empty.
 
 use std::{borrow::Cow, collections::HashMap, sync::LazyLock};
 

@@ -1,4 +1,4 @@
-//! Kinds of the group `certificates.k8s.io`: CertificateSigningRequest.
+//! Kinds in the `certificates.k8s.io` API group: CertificateSigningRequest.
 
 use std::collections::BTreeSet;
 
@@ -101,10 +101,10 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     columns: &[
         NAME,
         AGE,
-        column("SignerName", "string", 0, "Who shall sign."),
-        column("Requestor", "string", 0, "Who asked."),
-        column("RequestedDuration", "string", 0, "How long the certificate shall be valid."),
-        column("Condition", "string", 0, "Where the request stands."),
+        column("SignerName", "string", 0, "Name of the requested signer."),
+        column("Requestor", "string", 0, "User who created the request."),
+        column("RequestedDuration", "string", 0, "Requested validity period of the certificate."),
+        column("Condition", "string", 0, "Approval and issuance status of the request."),
     ],
     cells: |object, now| {
         let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });

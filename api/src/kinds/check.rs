@@ -1,7 +1,7 @@
-//! Checks that say where they look: a value together with its field path.
+//! Validation helpers that carry a value together with its field path.
 //!
-//! Strategies walk down from the object with [`At`] and push what they find in Kubernetes' words;
-//! so a rule is one line, and a path is written once.
+//! Strategies descend into an object with [`At`] and push errors with Kubernetes' messages, so that a rule takes one line and
+//! each path is written once.
 
 use serde_json::{Value, json};
 
@@ -216,7 +216,7 @@ impl<'a> At<'a> {
     }
 
     /// Reasons why the text is no valid name, also if it is empty.
-    pub fn judged(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    pub fn validate_with(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         rule(self.text()).into_iter().for_each(|reason| self.quote_text(reason, errors));
     }
 
@@ -351,8 +351,8 @@ impl<'a> At<'a> {
 
     /// A requirement of a label selector names a label, and values that labels can have.
     pub fn label_and_values(&self, errors: &mut Errors) {
-        self.get("key").judged(names::qualified_name, errors);
-        self.items("values").for_each(|value| value.judged(names::label_value, errors));
+        self.get("key").validate_with(names::qualified_name, errors);
+        self.items("values").for_each(|value| value.validate_with(names::label_value, errors));
     }
 }
 

@@ -1,4 +1,4 @@
-//! What several kinds share: columns, ages, setting defaults.
+//! Helpers that several kinds share: table columns, ages and defaulting.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};

@@ -1,4 +1,4 @@
-//! ConfigMap.
+//! The strategy for ConfigMap objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

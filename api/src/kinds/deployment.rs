@@ -1,4 +1,4 @@
-//! Deployment.
+//! The strategy for Deployment objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -17,13 +17,13 @@ use crate::{
 
 const COLUMNS: &[Column] = &[
     NAME,
-    column("Ready", "string", 0, "Pods that are ready, of those wanted."),
-    column("Up-to-date", "string", 0, "Pods of the newest template."),
-    column("Available", "string", 0, "Pods that have been ready long enough."),
+    column("Ready", "string", 0, "Number of ready pods out of the desired number."),
+    column("Up-to-date", "string", 0, "Number of pods with the latest template."),
+    column("Available", "string", 0, "Number of pods that have been ready for minReadySeconds."),
     AGE,
     column("Containers", "string", 1, "Names of the template's containers."),
     column("Images", "string", 1, "Images of the template's containers."),
-    column("Selector", "string", 1, "Labels of its pods."),
+    column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
 /// Deployment.

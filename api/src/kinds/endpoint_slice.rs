@@ -1,4 +1,4 @@
-//! EndpointSlice.
+//! The strategy for EndpointSlice objects.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::{
 
 const COLUMNS: &[Column] = &[
     NAME,
-    column("AddressType", "string", 0, "Kind of the addresses."),
+    column("AddressType", "string", 0, "Type of the addresses."),
     column("Ports", "string", 0, "Ports of the endpoints."),
     column("Endpoints", "string", 0, "Addresses of the endpoints."),
     AGE,
@@ -52,7 +52,7 @@ fn check_ports(ports: &At<'_>, errors: &mut Errors) {
         }
         port.get("protocol").required_one_of(&["SCTP", "TCP", "UDP"], errors);
         if protocol.is_set() {
-            protocol.judged(names::qualified_name, errors);
+            protocol.validate_with(names::qualified_name, errors);
         }
     }
 }
@@ -66,8 +66,8 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
     for address in addresses.each() {
         // Addresses of version 4 are older than the rule that there is one way only to write them.
         let mistake = match kind {
-            "IPv4" => cidr::mistake_of_address(address.text()).map(str::to_owned),
-            "IPv6" => cidr::mistake_of_plain_address(address.text()),
+            "IPv4" => cidr::address_error(address.text()).map(str::to_owned),
+            "IPv6" => cidr::canonical_address_error(address.text()),
             "FQDN" => {
                 check_domain(&address, errors);
                 continue;
@@ -84,10 +84,10 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
         check_endpoint_address(&address, errors);
     }
     if endpoint.get("nodeName").is_set() {
-        endpoint.get("nodeName").judged(names::dns_subdomain, errors);
+        endpoint.get("nodeName").validate_with(names::dns_subdomain, errors);
     }
     if endpoint.get("hostname").is_set() {
-        endpoint.get("hostname").judged(names::dns_label, errors);
+        endpoint.get("hostname").validate_with(names::dns_label, errors);
     }
     check_hints(&endpoint.get("hints.forZones"), names::label_value, errors);
     check_hints(&endpoint.get("hints.forNodes"), names::dns_subdomain, errors);
@@ -117,7 +117,7 @@ fn check_hints(hints: &At<'_>, rule: fn(&str) -> Vec<String>, errors: &mut Error
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
-        name.judged(rule, errors);
+        name.validate_with(rule, errors);
     }
 }
 

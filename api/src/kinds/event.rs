@@ -1,4 +1,4 @@
-//! Event.
+//! The strategy for Event objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -18,15 +18,15 @@ use crate::{
 };
 
 const COLUMNS: &[Column] = &[
-    column("Last Seen", "string", 0, "Time since it happened last."),
+    column("Last Seen", "string", 0, "Time since the event last occurred."),
     column("Type", "string", 0, "Normal or Warning."),
-    column("Reason", "string", 0, "What happened, in one word."),
-    column("Object", "string", 0, "What it happened to."),
-    column("Subobject", "string", 1, "Which part of it."),
-    column("Source", "string", 1, "Who saw it."),
-    column("Message", "string", 0, "What happened."),
-    column("First Seen", "string", 1, "Time since it happened first."),
-    column("Count", "string", 1, "How often it happened."),
+    column("Reason", "string", 0, "Machine-readable reason for the event."),
+    column("Object", "string", 0, "Object that the event is about."),
+    column("Subobject", "string", 1, "Part of the object that the event is about."),
+    column("Source", "string", 1, "Component that reported the event."),
+    column("Message", "string", 0, "Human-readable description of the event."),
+    column("First Seen", "string", 1, "Time since the event first occurred."),
+    column("Count", "string", 1, "Number of times that the event occurred."),
     Column { priority: 1, ..NAME },
 ];
 
@@ -40,7 +40,7 @@ pub struct EventStrategy;
 /// An event with a time of its own says who reports it, and what was done.
 fn check_new_form(event: &At<'_>, errors: &mut Errors) {
     event.must_have(&["reportingComponent"], errors);
-    event.get("reportingComponent").judged(names::qualified_name, errors);
+    event.get("reportingComponent").validate_with(names::qualified_name, errors);
     for field in ["reportingInstance", "action", "reason"].map(|field| event.get(field)) {
         if field.is_empty() {
             field.required("", errors);
@@ -64,7 +64,7 @@ pub static NEW_EVENT: Kind = Kind {
 };
 
 fn check_created(event: &At<'_>, errors: &mut Errors) {
-    event.get("metadata.name").judged(names::dns_subdomain, errors);
+    event.get("metadata.name").validate_with(names::dns_subdomain, errors);
     check_series(event, errors);
     event.must_have(&["eventTime"], errors);
     let type_ = event.get("type");

@@ -1,6 +1,7 @@
-//! The path of a field as text, for checks that carry one along with each value.
+//! A field path as a string, for validation that carries one with each value.
 //!
-//! A pod is looked at in a thousand places and is wrong in hardly any: paths of usual length take no memory of their own.
+//! Validating a pod visits about a thousand fields and rarely finds an error, so paths of typical length are stored without
+//! allocating.
 
 use std::{fmt, ops::Deref};
 

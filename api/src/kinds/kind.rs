@@ -1,7 +1,7 @@
-//! A strategy as data: what most kinds need is a few flags, a few functions and a list of columns.
+//! A table-driven strategy: most kinds need only a few flags, a few functions and a list of columns.
 //!
-//! A kind names what is particular about it and takes the rest from [`Kind::NEW`]. Functions push
-//! errors into one list; everything stays a pure function of its arguments.
+//! A kind sets what is specific to it and takes the rest from [`Kind::NEW`]. Its functions push errors into one list and are
+//! pure.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Lease.
+//! The strategy for Lease objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const COLUMNS: &[Column] = &[NAME, column("Holder", "string", 0, "Who holds the lease."), AGE];
+const COLUMNS: &[Column] = &[NAME, column("Holder", "string", 0, "Identity of the lease holder."), AGE];
 
 /// Lease.
 pub struct LeaseStrategy;

@@ -1,6 +1,6 @@
-//! What is particular about each kind: one file a kind, listed here and nowhere else.
+//! Kind-specific behavior, with one file for each kind. This is the only place that lists the strategies.
 //!
-//! In: decoded objects. Out: defaults, field errors, table rows. Facts and words are v1.36's.
+//! Strategies take decoded objects and produce defaults, field errors and table rows. Rules and messages follow Kubernetes v1.36.
 
 mod admissionregistration;
 mod apiextensions;
@@ -21,7 +21,7 @@ mod flowcontrol;
 pub mod kind;
 mod lease;
 #[cfg(test)]
-mod mistakes;
+mod message_tests;
 mod namespace;
 mod networking;
 mod node;

@@ -1,4 +1,4 @@
-//! Namespace.
+//! The strategy for Namespace objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const COLUMNS: &[Column] = &[NAME, column("Status", "string", 0, "Whether the namespace is in use or being removed."), AGE];
+const COLUMNS: &[Column] = &[NAME, column("Status", "string", 0, "Whether the namespace is active or terminating."), AGE];
 
 /// Selectors find a namespace by its name.
 fn set_name_label(object: &mut Value) {
@@ -27,7 +27,7 @@ fn set_name_label(object: &mut Value) {
 fn check_finalizers<'a>(finalizers: impl Iterator<Item = At<'a>>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for name in finalizers {
-        name.judged(names::qualified_name, &mut errors);
+        name.validate_with(names::qualified_name, &mut errors);
         if !name.text().contains('/') && !STANDARD_FINALIZERS.contains(&name.text()) {
             name.invalid("name is neither a standard finalizer name nor is it fully qualified", &mut errors);
         }

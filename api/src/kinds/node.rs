@@ -1,4 +1,4 @@
-//! Node.
+//! The strategy for Node objects.
 
 use std::collections::BTreeSet;
 
@@ -24,15 +24,15 @@ const FEATURE_LETTERS_MAX: usize = 253;
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const COLUMNS: &[Column] = &[
     NAME,
-    column("Status", "string", 0, "Whether the node is ready and takes pods."),
-    column("Roles", "string", 0, "What the node is for."),
+    column("Status", "string", 0, "Whether the node is ready and schedulable."),
+    column("Roles", "string", 0, "Roles of the node."),
     AGE,
     column("Version", "string", 0, "Version of the kubelet."),
     column("Internal-IP", "string", 1, "Address within the cluster."),
     column("External-IP", "string", 1, "Address outside the cluster."),
     column("OS-Image", "string", 1, "Operating system."),
     column("Kernel-Version", "string", 1, "Version of the kernel."),
-    column("Container-Runtime", "string", 1, "What runs containers."),
+    column("Container-Runtime", "string", 1, "Container runtime and its version."),
 ];
 
 /// Node.
@@ -171,7 +171,7 @@ fn agree_on_networks(spec: &mut Map<String, Value>) {
 
 fn check_networks(networks: &At<'_>, errors: &mut Errors) {
     for network in networks.each() {
-        cidr::mistake(network.text()).into_iter().for_each(|mistake| network.invalid(mistake, errors));
+        cidr::cidr_error(network.text()).into_iter().for_each(|mistake| network.invalid(mistake, errors));
     }
     let newer = networks.each().filter(|network| network.text().contains(':')).count();
     if networks.len() > 2 || networks.len() == 2 && newer != 1 {

@@ -1,4 +1,4 @@
-//! Roles and bindings.
+//! The strategies for RBAC roles and role bindings.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ const BINDING_COLUMNS: &[Column] = &[
     AGE,
     column("Users", "string", 1, "Users it is granted to."),
     column("Groups", "string", 1, "Groups it is granted to."),
-    column("ServiceAccounts", "string", 1, "Service accounts it is granted to."),
+    column("ServiceAccounts", "string", 1, "ServiceAccounts it is granted to."),
 ];
 
 /// Role.

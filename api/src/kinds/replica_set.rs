@@ -1,4 +1,4 @@
-//! ReplicaSet.
+//! The strategy for ReplicaSet objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -19,13 +19,13 @@ use crate::{
 
 const COLUMNS: &[Column] = &[
     NAME,
-    column("Desired", "integer", 0, "Pods that are wanted."),
-    column("Current", "integer", 0, "Pods that are there."),
-    column("Ready", "integer", 0, "Pods that are ready."),
+    column("Desired", "integer", 0, "Desired number of pods."),
+    column("Current", "integer", 0, "Current number of pods."),
+    column("Ready", "integer", 0, "Number of ready pods."),
     AGE,
     column("Containers", "string", 1, "Names of the template's containers."),
     column("Images", "string", 1, "Images of the template's containers."),
-    column("Selector", "string", 1, "Labels of its pods."),
+    column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
 /// ReplicaSet.

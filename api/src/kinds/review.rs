@@ -1,4 +1,4 @@
-//! Reviews and other bodies that are answered and not stored.
+//! The strategy for reviews and other request bodies that get a response but are not stored.
 
 use jiff::Timestamp;
 use serde_json::Value;

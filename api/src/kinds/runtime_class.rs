@@ -1,4 +1,4 @@
-//! Kinds of the group `node.k8s.io`: RuntimeClass.
+//! Kinds in the `node.k8s.io` API group: RuntimeClass.
 
 use std::collections::BTreeSet;
 

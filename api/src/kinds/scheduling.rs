@@ -1,4 +1,4 @@
-//! Kinds of the group `scheduling.k8s.io`: PriorityClass.
+//! Kinds in the `scheduling.k8s.io` API group: PriorityClass.
 
 use serde_json::json;
 
@@ -66,10 +66,10 @@ pub static PRIORITY_CLASS: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Value", "integer", 0, "Priority of the pods; more goes first."),
-        column("Global-Default", "boolean", 0, "Whether pods without a class are of this one."),
+        column("Value", "integer", 0, "Priority of the pods; a higher value is more important."),
+        column("Global-Default", "boolean", 0, "Whether this is the default class for pods."),
         AGE,
-        column("PreemptionPolicy", "string", 0, "Whether its pods may drive others out."),
+        column("PreemptionPolicy", "string", 0, "Whether its pods may preempt other pods."),
     ],
     cells: |object, now| {
         vec![

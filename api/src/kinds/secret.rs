@@ -1,4 +1,4 @@
-//! Secret.
+//! The strategy for Secret objects.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
@@ -17,7 +17,7 @@ use crate::{
 };
 
 const COLUMNS: &[Column] =
-    &[NAME, column("Type", "string", 0, "What the secret is for."), column("Data", "string", 0, "Number of keys."), AGE];
+    &[NAME, column("Type", "string", 0, "Type of the secret."), column("Data", "string", 0, "Number of keys."), AGE];
 
 const TLS: &str = "kubernetes.io/tls";
 /// How a block of PEM begins.

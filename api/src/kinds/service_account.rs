@@ -1,4 +1,4 @@
-//! ServiceAccount.
+//! The strategy for ServiceAccount objects.
 
 use jiff::Timestamp;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! What statuses of many kinds have in common: counts that fit together, and conditions.
+//! Status validation that many kinds share: consistent counts, and conditions.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
         if !seen.insert(type_.text()) {
             type_.duplicate(errors);
         }
-        type_.judged(names::qualified_name, errors);
+        type_.validate_with(names::qualified_name, errors);
         condition.get("status").text_one_of(&["False", "True", "Unknown"], errors);
         let generation = condition.get("observedGeneration");
         if generation.number().is_some_and(|number| number < 0) {

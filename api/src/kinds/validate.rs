@@ -1,4 +1,4 @@
-//! Checks that several kinds share, with Kubernetes' messages.
+//! Validation that several kinds share, with Kubernetes' messages.
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,8 @@
-//! What is no mistake in an object, but old or ambiguous: `Warning:` headers, in Kubernetes' words.
+//! `Warning:` headers, with Kubernetes' messages, for values that are valid but deprecated or ambiguous.
 //!
-//! In: an object and what it was before. Out: sentences. Pods and services have theirs beside their checks.
+//! Each function takes an object and its previous state and returns the warnings. Those for pods and Services are next to their
+//! validation.
+//!
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 
 use std::net::IpAddr;

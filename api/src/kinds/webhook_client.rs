@@ -1,4 +1,4 @@
-//! Where a webhook is, and which reviews it understands: the same for admission and for conversion.
+//! Validation of a webhook's client configuration and review versions, shared by admission and conversion webhooks.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#contacting-the-webhook>
 
@@ -41,7 +41,7 @@ pub fn check_versions(versions: &At<'_>, missing: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for version in versions.each() {
         if seen.insert(version.text()) {
-            version.judged(names::dns_1035_label, errors);
+            version.validate_with(names::dns_1035_label, errors);
         } else {
             version.invalid("duplicate version", errors);
         }

@@ -1,4 +1,4 @@
-//! Server-side apply: a configuration says which fields its manager wants, and the object follows.
+//! Server-side apply: merges an applied configuration, which lists the fields that its manager wants to own, into the object.
 
 use serde_json::{Map, Value, json};
 
@@ -8,7 +8,7 @@ use super::{
     entries::{self, Entry, Operation},
     fields::FieldSet,
     last_applied,
-    update::{nobodys, take},
+    update::{take, unowned_fields},
     versions::{self, Comparisons},
     walk::{check, collect, remove, with_named},
 };
@@ -54,7 +54,7 @@ pub fn apply(
     let base = live.map_or_else(|| json!({}), without_owners);
     if entries.is_empty() && live.is_some() {
         let all = owned.compare(&json!({}), &base).without(application.ignored);
-        let fields = all.into_changed().difference(nobodys());
+        let fields = all.into_changed().difference(unowned_fields());
         let before = Writer { manager: BEFORE, ..application.writer };
         entries.push(before.entry(Operation::Update, fields));
     }
@@ -164,7 +164,7 @@ fn run(
     if object == *live {
         own.time = last.and_then(|last| last.time);
     }
-    own.fields = own.fields.difference(nobodys());
+    own.fields = own.fields.difference(unowned_fields());
     entries.retain(|entry| !entry.is_of(&own));
     entries.push(own);
     Ok((object, entries))

@@ -1,4 +1,5 @@
-//! Two states of an object: which fields came, went and changed; and what a configuration makes of the live object.
+//! Compares two states of an object (added, removed and modified fields), and merges an applied configuration into the live
+//! object.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -1,8 +1,9 @@
-//! Sets of fields, in the form in which `fieldsV1` holds them.
+//! Field sets, in the `fieldsV1` representation.
 //!
-//! A set is a tree of path elements: `f:NAME` a field, `k:{..}` a list item by its keys, `v:..` an item of a set.
-//! An element that is empty is itself in the set; one that has elements below it is in the set only if it also has
-//! `.`. Sets are worked on as they are stored, so a write decodes only what it touches.
+//! A set is a tree of path elements: `f:NAME` is a field, `k:{..}` a list item identified by its keys, and `v:..` an item of a
+//! set. An element without children is a member of the set; an element with children is a member only if it also has the child
+//! `.`. Operations work on the stored representation, so a write decodes only the parts that it touches.
+//!
 //! <https://kubernetes.io/docs/reference/using-api/server-side-apply/>
 
 mod tree;

@@ -1,7 +1,7 @@
-//! The annotation in which client-side `kubectl apply` remembers what it applied.
+//! The annotation in which client-side `kubectl apply` records the last applied configuration.
 //!
-//! kubectl's server-side apply takes over the fields that the annotation names and that are still as it says, and
-//! keeps the annotation true, so that an older kubectl can go on.
+//! A server-side apply by kubectl takes ownership of the fields that are in the annotation and still have the recorded values. It
+//! also keeps the annotation up to date, so that an older kubectl keeps working.
 
 use serde_json::Value;
 

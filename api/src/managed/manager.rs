@@ -1,4 +1,4 @@
-//! Names of managers.
+//! Defaults and validation for field manager names.
 
 use serde_json::Value;
 

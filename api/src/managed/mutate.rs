@@ -1,4 +1,4 @@
-//! What an admission policy sets in an object: merged as what is applied, but owned by nobody.
+//! Applies the mutation of an admission policy. It is merged like an applied configuration, but no manager owns the fields.
 
 use serde_json::Value;
 

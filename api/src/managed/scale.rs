@@ -1,4 +1,4 @@
-//! Owners of a `Scale`: those of its object's replicas.
+//! Managed fields of a `Scale`: its managers are those of the parent object's replicas field.
 
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
-//! What ownership needs to know of a type: which values have parts of their own, and what the parts are called.
+//! The view of a type that field management needs: which values are granular, and how their parts are identified.
 //!
-//! The walks of this folder see a schema only through [`Node`]. The built-in kinds' table is one implementation; a
-//! custom resource's structural schema is another: implement [`ObjectShape`] and [`ListShape`] for it.
+//! The traversals in this directory access a schema only through [`Node`]. The schema table of the built-in kinds is one
+//! implementation, and a custom resource's structural schema is another. A schema implements [`ObjectShape`] and [`ListShape`].
 
 use std::{borrow::Cow, collections::BTreeMap};
 

@@ -1,4 +1,4 @@
-//! Ownership as a v1.36 server keeps it: entries after each kind of write, merges, removals, conflicts.
+//! Tests that field management matches a v1.36 server: the entries after each kind of write, merges, removals and conflicts.
 #![allow(clippy::unwrap_used)]
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -460,7 +460,7 @@ fn long_lists_are_applied_in_time_that_grows_with_them() {
 
 #[test]
 fn what_nothing_is_known_of_may_become_another_kind_of_value() {
-    let any = Owned { node: shape::Node::ANY, always: Arc::default() };
+    let any = Owned { node: shape::Node::ANY, implicit: Arc::default() };
     let changed = |from: Value, to: Value| {
         let found = any.compare(&json!({ "f": from }), &json!({ "f": to }));
         (found.removed.encode(), found.added.union(&found.modified).encode())

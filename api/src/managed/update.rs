@@ -1,4 +1,4 @@
-//! A write that is no apply: its manager takes every field that it changed.
+//! Field management for writes other than apply: the manager takes ownership of every field that it changed.
 
 use std::sync::LazyLock;
 
@@ -41,8 +41,8 @@ impl Writer<'_> {
 }
 
 /// Fields that nobody owns: they are the server's, or say which object it is.
-pub(super) fn nobodys() -> &'static FieldSet {
-    static NOBODYS: LazyLock<FieldSet> = LazyLock::new(|| {
+pub(super) fn unowned_fields() -> &'static FieldSet {
+    static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
         FieldSet::of(&[
             &["apiVersion"],
             &["kind"],
@@ -57,14 +57,14 @@ pub(super) fn nobodys() -> &'static FieldSet {
             &["metadata", "resourceVersion"],
         ])
     });
-    &NOBODYS
+    &UNOWNED
 }
 
 /// Sets `managedFields` of an object that is created. Fields below `ignored` belong to nobody. Returns the mistakes in entries
 /// that the object has brought along.
 pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) -> Vec<FieldError> {
     let (mut entries, are_sent) = entries::take(&Value::Null, new, true);
-    let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(nobodys());
+    let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
     // An object that was written elsewhere brings owners along: they keep what this write does not set.
     entries.iter_mut().for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
     entries.retain(|entry| !entry.fields.is_empty());
@@ -90,7 +90,7 @@ pub fn update(
 ) -> Vec<FieldError> {
     let by_subresource = !writer.subresource.is_empty();
     let comparison = owned.compare(live, new).without(ignored);
-    let is_same = comparison.is_within(nobodys());
+    let is_same = comparison.is_within(unowned_fields());
     if is_same && (by_subresource || meta::get(new, "managedFields").is_none()) {
         meta::copy(new, live, "managedFields");
         return Vec::new();
@@ -101,7 +101,7 @@ pub fn update(
         return finish(new, entries, are_sent);
     }
     reconcile(versions, &mut entries);
-    let own = comparison.clone().into_changed().difference(nobodys());
+    let own = comparison.clone().into_changed().difference(unowned_fields());
     let mut comparisons = Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
     take(&mut entries, &mut comparisons, None);
     finish(new, entries::cap(give(entries, own, writer)), are_sent)

@@ -1,7 +1,7 @@
-//! Fields that are owned in another version than the one that is written.
+//! Fields that are owned in a different API version from the one being written.
 //!
-//! Who has written in another version owns that version's fields. Whether a write changes them is seen by looking at the
-//! object before and after it in that version; the sets themselves are never translated.
+//! A manager that wrote in another version owns that version's fields. To find out whether a write changes them, the old and new
+//! objects are compared in that version. The field sets themselves are never converted.
 
 use std::collections::BTreeMap;
 

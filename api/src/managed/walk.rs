@@ -1,4 +1,4 @@
-//! Walks over one object: which fields it has, which mistakes, and what is left without some of them.
+//! Traversals of a single object: collecting its fields, checking it against its schema, and removing fields.
 
 use std::collections::HashMap;
 

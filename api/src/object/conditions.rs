@@ -1,4 +1,4 @@
-//! Conditions of a status: one of each type, each with the time of its last change.
+//! Status conditions: one for each type, each with its last transition time.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! How deep maps and lists lie in one another, counted while they are written.
+//! Limits the nesting depth of maps and lists, which is counted during serialization.
 
 use std::io::{self, Write};
 

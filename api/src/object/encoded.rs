@@ -1,4 +1,4 @@
-//! Canonical bytes and the splice that turns stored bytes into served ones without parsing them.
+//! The canonical encoding of objects, and the splice that turns stored bytes into served bytes without parsing them.
 
 use bytes::Bytes;
 use serde::{Serialize, de::IgnoredAny};
@@ -157,14 +157,14 @@ impl Encoded {
         }
         let object: Value = serde_json::from_slice(stored).map_err(|error| ObjectError::Malformed(error.to_string()))?;
         if !object.is_object() {
-            return Err(ObjectError::Malformed("no JSON object".into()));
+            return Err(ObjectError::Malformed("expected a JSON object".into()));
         }
         let plain = |name: &str| object.get(name).is_none_or(|value| value.as_str().is_some_and(is_plain));
         if !plain("kind") || !plain("apiVersion") {
-            return Err(ObjectError::Malformed("kind or apiVersion is no name".into()));
+            return Err(ObjectError::Malformed("kind or apiVersion is not a valid name".into()));
         }
         let stored = stored_bytes(&object);
-        let offset = metadata_offset(&stored).ok_or_else(|| ObjectError::Malformed("no metadata".into()))?;
+        let offset = metadata_offset(&stored).ok_or_else(|| ObjectError::Malformed("metadata is missing".into()))?;
         Ok(Self::splice(&stored, offset, resource_version))
     }
 

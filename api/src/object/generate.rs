@@ -1,4 +1,4 @@
-//! Names that the server makes from `generateName`.
+//! Generates names from `generateName`.
 
 /// Letters and digits that form no words and are not mistaken for one another.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";

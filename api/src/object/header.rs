@@ -1,4 +1,4 @@
-//! The few fields of an object that selectors and lists look at.
+//! The few fields of an object that selectors and lists read.
 
 use std::fmt;
 

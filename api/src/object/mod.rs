@@ -1,10 +1,11 @@
 //! Objects as bytes and as values.
 //!
-//! In: decoded objects (`serde_json::Value`) and stored bytes. Out: canonical bytes for the store,
-//! [`Encoded`] bytes that GET, LIST and WATCH send as they are, a small decoded [`Header`] for
-//! selectors, and the part of validation and preparation that all kinds share.
-//! Invariant: canonical bytes begin with kind, apiVersion and metadata and carry no resource
-//! version; that is the store's revision, spliced in when an object leaves the store.
+//! From decoded objects (`serde_json::Value`) and stored bytes, this module produces canonical bytes for the store, [`Encoded`]
+//! bytes that GET, LIST and WATCH send unchanged, and a small decoded [`Header`] for selectors. It also has the validation and
+//! preparation that all kinds share.
+//!
+//! Invariant: canonical bytes begin with kind, apiVersion and metadata and contain no resource version. The resource version is
+//! the store's revision and is spliced in when an object is read from the store.
 
 mod conditions;
 mod depth;

@@ -1,7 +1,7 @@
-//! Objects of which only some parts are decoded.
+//! Partial decoding of objects.
 //!
-//! In: an object's JSON, and which of its fields and of theirs are wanted. Out: the object with these alone. The rest is seen to be
-//! JSON and no more, for which nothing is allocated: of a whole pod, selectors want nine short texts.
+//! Takes an object's JSON and a set of fields and subfields, and returns an object with only those. The rest is only checked to
+//! be valid JSON, without allocating: selectors need just nine short strings from a whole pod.
 
 use std::{borrow::Cow, fmt};
 

@@ -1,6 +1,7 @@
-//! Parts of a decoded object, by JSON pointer (RFC 6901).
+//! Access to parts of a decoded object by JSON pointer (RFC 6901).
 //!
-//! `Value::pointer` makes two copies of each step to look for escapes, and defaults and checks take hundreds of steps a write.
+//! `Value::pointer` copies each segment twice to unescape it, and defaulting and validation resolve hundreds of segments per
+//! write.
 
 use std::borrow::Cow;
 

@@ -1,7 +1,7 @@
-//! What creation and update do to the metadata of every kind.
+//! The metadata changes that create and update make for every kind.
 //!
-//! The server alone decides uid, creation time, deletion time and generation; clients may send them
-//! back but not change them.
+//! Only the server sets the UID, creation timestamp, deletion timestamp and generation. Clients may send them back but cannot
+//! change them.
 
 use std::collections::HashSet;
 

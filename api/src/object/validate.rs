@@ -1,4 +1,5 @@
-//! Metadata rules that hold for every kind, in Kubernetes' words.
+//! Metadata validation that applies to every kind, with Kubernetes' messages.
+//!
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/>
 
 use serde_json::Value;

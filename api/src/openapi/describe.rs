@@ -1,20 +1,20 @@
-//! What types and fields are for, in sentences of our own, for `kubectl explain`.
+//! Descriptions of types and fields for `kubectl explain`. The text is Kontiki's own.
 //!
-//! The texts lie beside this file, one a line: `Type` or `Type.field`, then the sentence. Where two groups have a type of one
-//! name, `group/Type` is that of one of them.
+//! The files in `descriptions/` have one entry per line: `Type` or `Type.field`, followed by the description. Where two groups
+//! have a type with the same name, `group/Type` describes the type of that group.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use crate::schema::{Field, Type};
 
-/// Description of `apiVersion` wherever it occurs.
-pub(crate) const API_VERSION: &str = "APIVersion defines group and version of the kind, such as v1 or apps/v1.";
+/// Description of `apiVersion` wherever it occurs. Kubernetes' conformance tests match its first two words.
+pub(crate) const API_VERSION: &str = "APIVersion defines the group and version of the kind, such as v1 or apps/v1.";
 /// Description of `kind` wherever it occurs.
-pub(crate) const KIND: &str = "What the object is, such as Pod.";
+pub(crate) const KIND: &str = "Kind of the object, such as Pod.";
 
 /// Description of the metadata of custom resources.
-pub(crate) const METADATA: &str = "Standard object's metadata: name, labels and whatever else all objects have.";
+pub(crate) const METADATA: &str = "Standard object's metadata: the name, labels and other fields that all objects have.";
 
 const FILES: [&str; 14] = [
     include_str!("descriptions/access.txt"),

@@ -1,8 +1,8 @@
-//! OpenAPI: what kubectl reads to explain fields, to find out what a server can do and how lists merge.
+//! OpenAPI documents, which kubectl reads to explain fields, to discover server capabilities and to learn how lists merge.
 //!
-//! Made from the registry and the schema table on request.
-//! Version 3 has a document for each group version, version 2 one for everything.
-//! Sentences that describe fields are our own and only for what people look up.
+//! They are generated on request from the registry and the schema table. OpenAPI v3 has one document for each group version, and
+//! v2 has a single document. Field descriptions are Kontiki's own and cover only what users look up.
+//!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#openapi-interface-definition>
 
 pub(crate) mod describe;

@@ -1,4 +1,4 @@
-//! Paths and what may be done at them.
+//! OpenAPI paths and their operations.
 
 use serde_json::{Map, Value, json};
 
@@ -15,59 +15,59 @@ const STRATEGIC: &str = "application/strategic-merge-patch+json";
 type Parameter = (&'static str, &'static str, &'static str);
 
 const WRITE: &[Parameter] = &[
-    ("dryRun", "string", "All: go through everything but the storing."),
-    ("fieldManager", "string", "Name of who makes the change; at most 128 characters."),
+    ("dryRun", "string", "All: process the request fully but do not persist it."),
+    ("fieldManager", "string", "Name of the actor that makes the change; at most 128 characters."),
     (
         "fieldValidation",
         "string",
-        "What happens to unknown and repeated fields: Strict refuses the request, Warn drops them with a warning, Ignore drops them silently.",
+        "How to handle unknown and duplicate fields: Strict rejects the request, Warn drops them with a warning, Ignore drops them silently.",
     ),
 ];
-const FORCE: &[Parameter] = &[("force", "boolean", "Take fields from their owners; only for what is applied.")];
+const FORCE: &[Parameter] = &[("force", "boolean", "Take ownership of conflicting fields; only for server-side apply.")];
 const DELETE: &[Parameter] = &[
-    ("dryRun", "string", "All: go through everything but the deleting."),
-    ("gracePeriodSeconds", "integer", "Seconds until the object goes; 0 is at once."),
+    ("dryRun", "string", "All: process the request fully but do not delete anything."),
+    ("gracePeriodSeconds", "integer", "Seconds before the object is deleted; 0 deletes it immediately."),
     (
         "ignoreStoreReadErrorWithClusterBreakingPotential",
         "boolean",
-        "Delete an object that the store holds but nobody can read any more. What it stands for may stay for ever.",
+        "Delete an object whose stored data cannot be read. The resources that it represents may never be cleaned up.",
     ),
-    ("orphanDependents", "boolean", "What propagationPolicy says by now: whether dependents stay."),
+    ("orphanDependents", "boolean", "Whether to orphan dependents. Superseded by propagationPolicy."),
     ("propagationPolicy", "string", "What happens to dependents: Orphan, Background or Foreground."),
 ];
 const SELECT: &[Parameter] = &[
-    ("continue", "string", "Token of an earlier list with a limit; the next page follows."),
+    ("continue", "string", "Token from a previous paginated list, to fetch the next page."),
     ("fieldSelector", "string", "Only objects with these field values."),
     ("labelSelector", "string", "Only objects with these labels."),
-    ("limit", "integer", "Objects a page has at most."),
-    ("resourceVersion", "string", "State to answer from, or to watch from."),
-    ("resourceVersionMatch", "string", "How exactly resourceVersion is meant: Exact or NotOlderThan."),
-    ("sendInitialEvents", "boolean", "Whether a watch begins with what is there."),
-    ("timeoutSeconds", "integer", "Seconds after which the request ends."),
+    ("limit", "integer", "Maximum number of objects in a page."),
+    ("resourceVersion", "string", "Resource version to serve the list from or to start the watch from."),
+    ("resourceVersionMatch", "string", "How resourceVersion is interpreted: Exact or NotOlderThan."),
+    ("sendInitialEvents", "boolean", "Whether a watch begins with events for the existing objects."),
+    ("timeoutSeconds", "integer", "Timeout of the request in seconds."),
 ];
 const WATCH: &[Parameter] = &[
     ("allowWatchBookmarks", "boolean", "Whether a watch may send bookmarks."),
     ("watch", "boolean", "Send changes as they happen instead of a list."),
 ];
 const LOG: &[Parameter] = &[
-    ("container", "string", "Container whose log is read; needed where there are several."),
-    ("follow", "boolean", "Go on with what is written from now on."),
-    ("limitBytes", "integer", "Bytes to send at most."),
-    ("previous", "boolean", "Read the log of the container's last run."),
-    ("sinceSeconds", "integer", "Only lines of the last seconds."),
-    ("tailLines", "integer", "Only so many lines from the end."),
-    ("timestamps", "boolean", "Begin each line with its time."),
+    ("container", "string", "Container whose log to read; required if there are several."),
+    ("follow", "boolean", "Keep streaming the log as it is written."),
+    ("limitBytes", "integer", "Maximum number of bytes to return."),
+    ("previous", "boolean", "Return the log of the previous container instance."),
+    ("sinceSeconds", "integer", "Return only the lines from this many seconds back."),
+    ("tailLines", "integer", "Number of lines to return from the end of the log."),
+    ("timestamps", "boolean", "Prefix each line with its timestamp."),
 ];
-const COMMAND: &[Parameter] = &[("command", "string", "Program and arguments, one a parameter.")];
+const COMMAND: &[Parameter] = &[("command", "string", "Command and arguments; repeat the parameter for each.")];
 const STREAMS: &[Parameter] = &[
-    ("container", "string", "Container to run in; needed where there are several."),
+    ("container", "string", "Container to run in; required if there are several."),
     ("stderr", "boolean", "Send what the command writes to standard error."),
     ("stdin", "boolean", "Pass standard input to the command."),
     ("stdout", "boolean", "Send what the command writes to standard output."),
-    ("tty", "boolean", "Give the command a terminal."),
+    ("tty", "boolean", "Allocate a TTY for the command."),
 ];
-const PORTS: &[Parameter] = &[("ports", "integer", "Ports of the pod, one a parameter.")];
-const PATH: &[Parameter] = &[("path", "string", "Where the request goes behind the proxy.")];
+const PORTS: &[Parameter] = &[("ports", "integer", "Pod ports to forward; repeat the parameter for each.")];
+const PATH: &[Parameter] = &[("path", "string", "URL path to request on the proxy target.")];
 
 /// What a client may do at each kind of path, as verbs.
 const AT_COLLECTION: &[&str] = &["list", "create", "deletecollection"];
@@ -128,14 +128,14 @@ fn add(paths: &mut Map<String, Value>, path: String, place: &Place<'_>, verbs: &
             let description = match name {
                 "name" => "Name of the object.",
                 "namespace" => "Namespace of the object.",
-                _ => "Rest of the path behind the proxy.",
+                _ => "Remainder of the URL path, passed to the proxy target.",
             };
             let mut parameter = typed(place.style, name, "string", description, "path");
             parameter["required"] = true.into();
             parameter
         })
         .collect();
-    let pretty = typed(place.style, "pretty", "string", "true: break the answer into lines, for people.", "query");
+    let pretty = typed(place.style, "pretty", "string", "If true, the response is pretty-printed.", "query");
     let parameters: Vec<Value> = parameters.into_iter().chain((!place.is_connection()).then_some(pretty)).collect();
     if !parameters.is_empty() {
         item.insert("parameters".to_owned(), parameters.into());

@@ -1,7 +1,8 @@
-//! OpenAPI version 2 in protobuf, as client-go and kubectl before 1.29 ask for it.
+//! OpenAPI v2 as protobuf, which client-go and kubectl before 1.29 request.
 //!
-//! In: the document as JSON. Out: the same as a message of `openapi.v2.Document`, whose field numbers the tables
-//! below hold. Members whose names begin with `x-` become vendor extensions with their JSON as text, which is YAML too.
+//! Converts the JSON document to an `openapi.v2.Document` message, using the field numbers in the tables below. Members whose
+//! names begin with `x-` become vendor extensions whose value is their JSON text, which is also valid YAML.
+//!
 //! <https://github.com/google/gnostic-models/blob/main/openapiv2/OpenAPIv2.proto>
 
 use serde_json::{Map, Value};

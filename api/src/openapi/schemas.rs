@@ -1,4 +1,4 @@
-//! Types of the schema table as JSON schemas.
+//! Renders the types of the schema table as JSON schemas.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::LazyLock;
@@ -83,7 +83,7 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
             kinds.extend(deletion_kinds(own));
         }
         if resource.verbs.contains(&"patch") {
-            let text = "A change of an object, in the form that its media type says.";
+            let text = "A patch to an object, in the format given by its media type.";
             schemas.insert(meta_type_name("Patch"), json!({ "type": "object", "description": text }));
         }
     }

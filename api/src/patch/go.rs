@@ -1,4 +1,4 @@
-//! Values as Go prints them, which is how messages quote a strategic merge patch.
+//! Formats values as Go prints them, for error messages that quote a strategic merge patch.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! A patch changes an object, and does not make one of another kind of it.
+//! Checks that a patch does not change the `apiVersion` or `kind` of an object.
 
 use serde_json::Value;
 

@@ -139,7 +139,7 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
             Some(())
         }
         PatchOperation::Replace(replace) => {
-            lies_well(replace.path.as_str(), &replace.value, work).then_some(())?;
+            is_within_depth(replace.path.as_str(), &replace.value, work).then_some(())?;
             match find(document, replace.path.as_str())? {
                 (Value::Array(items), step) => {
                     let at = index(&step, items.len())?;
@@ -196,7 +196,7 @@ fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
 }
 
 /// Whether a value at the end of a path makes nothing that is too deep. All of it is looked at, each time that it is moved.
-fn lies_well(path: &str, value: &Value, work: &mut Work) -> bool {
+fn is_within_depth(path: &str, value: &Value, work: &mut Work) -> bool {
     fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
         work.moved_items += 1;
         match value {
@@ -209,7 +209,7 @@ fn lies_well(path: &str, value: &Value, work: &mut Work) -> bool {
 }
 
 fn put(document: &mut Value, path: &str, value: Value, work: &mut Work) -> Option<()> {
-    lies_well(path, &value, work).then_some(())?;
+    is_within_depth(path, &value, work).then_some(())?;
     match find(document, path)? {
         (Value::Array(items), step) if step == "-" => items.push(value),
         (Value::Array(items), step) => {

@@ -1,4 +1,4 @@
-//! Merge patch, RFC 7386, as Kubernetes does it: a null in an object is no value, wherever the object lies.
+//! JSON merge patch (RFC 7386) as Kubernetes implements it: null members are dropped from objects at any position.
 
 use serde_json::Value;
 

@@ -1,18 +1,20 @@
-//! Patches: a stored object and a request body become the object that is to be stored.
+//! Patches: applies a request body to a stored object to produce the object to store.
 //!
-//! In: the object, the body of a PATCH and its media type, the type of the object. Out: the patched
-//! object, cleaned of what its type does not know, with warnings; or the Status that refuses it.
-//! Pure functions on values; the caller applies a patch again when the object changed under it.
-//! JSON patch is RFC 6902, merge patch RFC 7386, strategic merge patch Kubernetes' own
-//! (<https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>).
+//! Takes the object, its type, and the body and media type of a PATCH request. Returns the patched object without unknown fields,
+//! together with any warnings, or the Status that rejects the patch. The functions are pure; the caller reapplies a patch if the
+//! object changed concurrently.
+//!
+//! JSON patch is RFC 6902, merge patch is RFC 7386, and strategic merge patch is specific to Kubernetes.
+//!
+//! <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>
 
 mod go;
 mod identity;
 mod json;
 mod merge;
-mod notes;
 mod reason;
 mod strategic;
+mod warnings;
 
 use serde_json::Value;
 
@@ -27,8 +29,8 @@ pub(crate) use go::print as print_go;
 pub(crate) use identity::check_custom;
 pub use identity::nameless;
 pub use json::{JsonPatchError, json_patch, json_patch_if_tests_hold};
-pub(crate) use notes::notes;
 pub use strategic::strategic_merge;
+pub(crate) use warnings::notes;
 
 /// How a patch is written; the media type says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Why an operation of a JSON patch cannot be done, in the words that authors of webhooks and policies know from Kubernetes.
+//! Error messages for failed JSON patch operations, matching those that webhook and policy authors know from Kubernetes.
 
 use json_patch::PatchOperation;
 use serde_json::Value;

@@ -24,7 +24,7 @@ const MERGED_AGAIN_MAX: usize = 1_000_000;
 
 /// Why a patch cannot be applied.
 #[derive(Debug)]
-enum Refusal {
+enum MergeError {
     /// The patch is malformed: 400.
     Malformed(&'static str),
     /// The patch asks for something unsupported: 422, without saying what.
@@ -35,7 +35,7 @@ enum Refusal {
     Other(String),
 }
 
-type Merged<T> = Result<T, Refusal>;
+type Merged<T> = Result<T, MergeError>;
 
 /// What a patch has cost so far beyond its own length and the object's.
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Work {
     /// Counts an item that the patch has named before.
     fn merge_again(&mut self, item: &Value) -> Merged<()> {
         self.merged_again += size(item);
-        if self.merged_again > MERGED_AGAIN_MAX { Err(Refusal::TooMuch) } else { Ok(()) }
+        if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooMuch) } else { Ok(()) }
     }
 }
 
@@ -71,13 +71,13 @@ pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Res
         return Err(Status::bad_request("invalid JSON document"));
     };
     let merged = merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| match refusal {
-        Refusal::Malformed(message) => Status::bad_request(message),
-        Refusal::Unsupported => unprocessable(),
-        Refusal::TooMuch => {
+        MergeError::Malformed(message) => Status::bad_request(message),
+        MergeError::Unsupported => unprocessable(),
+        MergeError::TooMuch => {
             let what = format!("size of the list items that a strategic merge patch repeats is {MERGED_AGAIN_MAX} values");
             Status::from(JsonPatchError::TooMuch(what))
         }
-        Refusal::Other(message) => Status::failure(500, "", message),
+        MergeError::Other(message) => Status::failure(500, "", message),
     })?;
     Ok(Value::Object(merged))
 }
@@ -113,7 +113,7 @@ impl Schema {
         match self {
             Self::Type(type_) => match type_.field(name) {
                 Some(field) => Ok(Member { shape: &field.shape, field: Some(field) }),
-                None => Err(Refusal::Other(format!(
+                None => Err(MergeError::Other(format!(
                     "unable to find api field in struct {} for the json field {name:?}",
                     type_.short_name()
                 ))),
@@ -171,7 +171,7 @@ fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, sc
     let deleted_from = key.starts_with(DELETE_FROM_LIST);
     let key = if deleted_from {
         let name = key.strip_prefix(DELETE_FROM_LIST).and_then(|rest| rest.strip_prefix('/'));
-        name.ok_or(Refusal::Malformed("invalid patch format of primitive list"))?.to_owned()
+        name.ok_or(MergeError::Malformed("invalid patch format of primitive list"))?.to_owned()
     } else {
         key
     };
@@ -210,15 +210,15 @@ fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, sc
     Ok(())
 }
 
-fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> Refusal {
+fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> MergeError {
     let map = go::print(&Value::Object(patch.clone()));
-    Refusal::Other(format!("unknown patch type: {} in map: {map}", go::print(directive)))
+    MergeError::Other(format!("unknown patch type: {} in map: {map}", go::print(directive)))
 }
 
 /// `$retainKeys` clears what it does not name; the patch may set only what it names.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Merged<()> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
-    let malformed = || Refusal::Malformed("invalid patch format of retainKeys");
+    let malformed = || MergeError::Malformed("invalid patch format of retainKeys");
     let Value::Array(retained) = directive else { return Err(malformed()) };
     let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
     for (key, value) in patch.iter() {

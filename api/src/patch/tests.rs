@@ -1,4 +1,4 @@
-//! Patches of each kind: results and refusals as a v1.36 server has them.
+//! Tests that each patch type gives the same results and errors as a v1.36 server.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::registry;

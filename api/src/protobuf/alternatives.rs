@@ -1,5 +1,5 @@
-//! Parts of a custom resource's schema that may be one of two things: in JSON one tells them apart by looking, in
-//! protobuf each has a field of its own.
+//! Union types in a CRD schema. JSON distinguishes the two alternatives by the value's type, while protobuf has a separate field
+//! for each.
 
 use serde_json::{Map, Value};
 

@@ -1,7 +1,7 @@
-//! Objects, lists and events as Kubernetes' protobuf, by the field numbers in the schema table.
+//! Encodes objects, lists and watch events as Kubernetes protobuf, using the field numbers in the schema table.
 //!
-//! In: an object's JSON. Out: its message in the envelope that clients expect, a `runtime.Unknown` that names the kind. What JSON
-//! does not have a value for is not written; a reader takes it for zero.
+//! An object's JSON becomes a message in the envelope that clients expect, a `runtime.Unknown` that names the kind. Fields that
+//! are absent from the JSON are not written, and decoders treat them as zero.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};

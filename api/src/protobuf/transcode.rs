@@ -1,6 +1,6 @@
-//! From JSON to the fields of a message in one pass: no object is built in between.
+//! Transcodes JSON to protobuf fields in a single pass, without building an intermediate object.
 //!
-//! What is not of its field's shape is left out, as is a field that the type does not have.
+//! Unknown fields and values that do not have their field's shape are omitted.
 
 use std::fmt;
 

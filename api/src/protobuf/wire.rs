@@ -1,4 +1,5 @@
-//! Fields of messages as they lie on the wire: read, and written.
+//! Reading and writing the protobuf wire format.
+//!
 //! <https://protobuf.dev/programming-guides/encoding/>
 
 use super::ProtobufError;

@@ -1,4 +1,4 @@
-//! Whether an object fits into the quotas of its namespace, and what these have used then.
+//! Checks whether an object fits within the quotas of its namespace, and computes their new usage.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -42,8 +42,8 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     let name = quota["metadata"]["name"].as_str().unwrap_or_default();
     let (hard, used) = (hard(quota), used(quota));
     let bounded = hard.filtered(|name, _| evaluator.measures(name));
-    if let Some(unspoken) = evaluator.unspoken(object, &bounded) {
-        return Err(format!("failed quota: {name}: {unspoken}"));
+    if let Some(missing_resources) = evaluator.missing_resources(object, &bounded) {
+        return Err(format!("failed quota: {name}: {missing_resources}"));
     }
     if bounded.0.keys().any(|name| !used.0.contains_key(name)) {
         let names: Vec<&str> = bounded.0.keys().map(String::as_str).collect();

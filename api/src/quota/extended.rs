@@ -1,4 +1,4 @@
-//! Claims of devices that count as extended resources too, as far as the pod that they were made for does not yet.
+//! Counts ResourceClaims as extended resources too, except for what is already charged to the pod that they were created for.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#quota-for-extended-resources>
 

@@ -1,4 +1,5 @@
-//! What may be used only where a quota bounds it, since whoever runs the cluster says so.
+//! Limited resources: those that the cluster administrator allows to be consumed only if a quota covers them.
+//!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#limit-priority-class-consumption-by-default>
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Amounts by resource name, in the form in which they were written.
+//! Resource lists: quantities by resource name, each keeping its original format.
 
 use std::{collections::BTreeMap, fmt};
 

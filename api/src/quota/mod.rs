@@ -1,7 +1,8 @@
-//! Resource quotas: what an object uses, which quotas it falls under, whether it fits.
+//! Resource quotas: an object's usage, the quotas that match it, and whether it fits within them.
 //!
-//! In: objects and quotas as JSON. Out: usages and refusals in Kubernetes' words. Pure; the API server's admission and
-//! the quota controller share it, so that both count the same.
+//! Takes objects and quotas as JSON and returns usage, or errors with Kubernetes' messages. The module is pure. Quota admission
+//! in the API server and the quota controller share it, so that both count in the same way.
+//!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/>
 
 mod check;

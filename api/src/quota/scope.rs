@@ -1,4 +1,4 @@
-//! Which quotas an object falls under by their scopes.
+//! Matches objects against quota scopes.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! What one object uses of each resource that a quota can bound.
+//! Computes an object's usage of each resource that a quota can limit.
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -121,7 +121,7 @@ impl<'a> Evaluator<'a> {
 
     /// What containers must say and do not, where a quota bounds these resources.
     #[must_use]
-    pub fn unspoken(&self, object: &Value, bounded: &List) -> Option<String> {
+    pub fn missing_resources(&self, object: &Value, bounded: &List) -> Option<String> {
         if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
             return None;
         }

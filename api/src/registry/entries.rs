@@ -1,7 +1,7 @@
-//! The facts of each built-in resource: short names, categories, verbs, subresources.
+//! Discovery data for each built-in resource: short names, categories, verbs and subresources.
 //!
-//! One entry a resource, in no particular order; the registry sorts them. A test compares every
-//! entry with v1.36's discovery documents, in both directions.
+//! There is one entry per resource, in any order; the registry sorts them. A test compares the entries with the v1.36 discovery
+//! documents in both directions.
 
 use super::Subresource;
 use super::reviews;

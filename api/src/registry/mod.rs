@@ -1,8 +1,8 @@
-//! Every resource that the API serves: one entry each.
+//! The registry: one entry for each resource that the API serves.
 //!
-//! Discovery, OpenAPI, the router, the gRPC service and tables are all made from this list. A new
-//! kind is one line here, its strategy in `kinds/`, and its types in the schema table. Verbs, short
-//! names and categories are v1.36's; a test compares them with its discovery documents.
+//! Discovery, OpenAPI, the router, the gRPC service and tables are all derived from this list. A new kind needs one line here, a
+//! strategy in `kinds/` and its types in the schema table. Verbs, short names and categories are those of v1.36, and a test
+//! compares them with its discovery documents.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -24,7 +24,7 @@ use crate::status::Status;
 use crate::strategy::Strategy;
 
 mod entries;
-mod older;
+mod migration;
 pub mod priority;
 pub mod reviews;
 mod stored;

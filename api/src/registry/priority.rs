@@ -1,5 +1,5 @@
-//! How much a group and its versions weigh in discovery: clients resolve a short name to the first group that has it,
-//! and prefer the first version of a group.
+//! Discovery priority of groups and versions. Clients resolve a short name to the first group that has it, and prefer the first
+//! version of a group.
 
 /// Of a group and of a version within it; the higher one comes first.
 pub type Priority = (i64, i64);

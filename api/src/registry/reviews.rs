@@ -1,4 +1,4 @@
-//! Resources that are created, answered and never stored.
+//! Review resources: a create request gets a response, and nothing is stored.
 
 use crate::resources::ResourceKey;
 

@@ -1,9 +1,9 @@
-//! Where a resource's objects lie in the store, and in which of its versions.
+//! The key prefix and storage version of each resource.
 //!
-//! Several served resources can be one stored object: events of the core group and of
-//! `events.k8s.io`, autoscalers of v1 and v2. The store, the cache, validation and columns know the
-//! stored one only; the others differ in how they are decoded, defaulted and shown. Prefixes are
-//! kube-apiserver's, so that a cluster can move here and back.
+//! Several served resources can share one stored object: Events in the core group and in `events.k8s.io`, and
+//! HorizontalPodAutoscalers in v1 and v2. The store, the cache, validation and columns use only the stored resource; the others
+//! differ in how they are decoded, defaulted and presented. The prefixes are those of kube-apiserver, so that a cluster can
+//! migrate to Kontiki and back.
 
 use crate::conversion::{self, Conversion};
 use crate::resources::{self, ResourceKey};

@@ -1,4 +1,4 @@
-//! What an update may leave out, and what a deletion answers with: small facts of the kinds' storage.
+//! Per-kind storage behavior: whether an update can create an object or omit the resource version, and what a delete returns.
 
 use super::Resource;
 

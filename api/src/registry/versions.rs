@@ -1,4 +1,4 @@
-//! A built-in kind's versions, as owners of fields see them.
+//! The versions of a built-in kind, for field management.
 
 use serde_json::Value;
 

@@ -1,9 +1,8 @@
-//! Every type of the served kinds: its fields, their shapes, how lists merge.
+//! The schema table: every type of the served kinds, with its fields, their shapes and how lists merge.
 //!
-//! The facts are those of v1.36, one line a field, in the folder `kubernetes-1.36` beside this file,
-//! one text a package. They are read on first use into a compact static table from which
-//! unknown-field checks, pruning, strategic merge, protobuf and OpenAPI are made. Nothing about
-//! types is written down anywhere else.
+//! The data is that of v1.36 and is in the `kubernetes-1.36` directory, with one file per package and one line per field. It is
+//! parsed on first use into a compact static table that drives unknown-field checks, pruning, strategic merge, protobuf and
+//! OpenAPI. This is the only place where the types are defined.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! The text form of label selectors, and what Kubernetes says of one that is none.
+//! Parser for the string form of label selectors, with Kubernetes' error messages.
+//!
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/#label-selectors>
 
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
-//! Tables and lists of metadata of stored objects, in pieces that share their bytes.
+//! Tables and metadata-only lists of stored objects, as chunks that share the objects' bytes.
 //!
-//! A row costs decoding its object, so it can be kept: it says for how long it is true. Cells change with nothing but the object, the
-//! columns and the time, and an age that reads the same at two moments does so in between.
+//! Building a row requires decoding its object, so a row can be cached and records how long it stays valid. Cells depend only on
+//! the object, the columns and the time, and an age that is printed the same at two instants is also the same between them.
 
 use std::{ops::RangeInclusive, sync::Arc};
 

@@ -1,6 +1,7 @@
-//! What cannot be right about literals: lists and maps of several types, texts that are no durations, times, patterns or templates.
+//! Checks of literals: heterogeneous lists and maps, and strings that are invalid durations, timestamps, regular expressions or
+//! format strings.
 
-use super::{Parts, address, fit::closed};
+use super::{Parts, address, assignability::closed};
 use crate::{
     ast::{Expr, Kind},
     error::Issue,

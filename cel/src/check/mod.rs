@@ -1,9 +1,9 @@
-//! The type checker: what can be wrong with an expression before it has a value.
+//! The type checker.
 //!
-//! In: an expression, the types of its variables and of objects' fields. Out: its type, or its mistakes in the words
-//! of cel-go's checker. What is `dyn` is checked when it is evaluated.
+//! Takes an expression and the types of its variables and object fields. Returns its type, or errors with the messages of
+//! cel-go's checker. Values of type `dyn` are checked during evaluation.
 
-mod fit;
+mod assignability;
 mod literals;
 
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ use crate::{
     types::{self, Type, Types},
     value::Value,
 };
-use fit::{OPEN, closed, fits, general, value_of};
+use assignability::{OPEN, closed, fits, general, value_of};
 
 /// Sums of nothing, by the addresses of the calls: an empty list does not say of what it is.
 pub type Zeros = HashMap<usize, Value>;
@@ -95,7 +95,7 @@ impl Checker<'_> {
     }
 
     fn type_of(&mut self, expression: &Expr) -> Type {
-        let type_ = self.judge(expression);
+        let type_ = self.infer(expression);
         self.parts.insert(address(expression), type_.clone());
         if matches!(&expression.kind, Kind::Call { function, .. } if function == "sum") {
             let zero = match type_ {
@@ -109,7 +109,7 @@ impl Checker<'_> {
         type_
     }
 
-    fn judge(&mut self, expression: &Expr) -> Type {
+    fn infer(&mut self, expression: &Expr) -> Type {
         match &expression.kind {
             Kind::Literal(value) => literal(value),
             Kind::Ident(name) => match self.variable(name) {
@@ -259,7 +259,7 @@ impl Checker<'_> {
                 let found = Type::list(single);
                 return self.value_of(at, "_?_:_", None, &[body, found.clone(), found]);
             }
-            LoopKind::SortBy if fit::is_sortable(&body) => return range,
+            LoopKind::SortBy if assignability::is_sortable(&body) => return range,
             LoopKind::SortBy => return self.no_overload(at, "@sortByAssociatedKeys", Some(&range), &[Type::list(body)]),
             LoopKind::Map => Type::list(body),
             LoopKind::TransformMap => Type::Map(key.into(), body.into()),
@@ -296,7 +296,7 @@ impl Checker<'_> {
     fn value_of(&mut self, at: usize, function: &str, receiver: Option<&Type>, found: &[Type]) -> Type {
         match value_of(function, receiver, found) {
             Some(type_) => type_,
-            None if fit::is_known(function) => self.no_overload(at, function, receiver, found),
+            None if assignability::is_known(function) => self.no_overload(at, function, receiver, found),
             None => self.issue(at, format!("undeclared reference to '{function}' (in container '')")),
         }
     }

@@ -1,5 +1,5 @@
-//! What functions cost by the sizes of what they are given, and how large what they make may be: as cel-go and Kubernetes'
-//! libraries estimate it.
+//! Cost and result size estimates for function calls, from the sizes of their arguments. They match the estimates of cel-go and
+//! the Kubernetes libraries.
 
 use super::{Extent, Found, MAKING, Place, Size};
 use crate::types::Type;

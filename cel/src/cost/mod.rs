@@ -1,8 +1,9 @@
-//! What an evaluation may cost at most, told before there is a value.
+//! Static estimate of the worst-case cost of an evaluation.
 //!
-//! In: a checked expression and how large the value may be that it reads. Out: cost in the units of cel-go's estimate, on
-//! whose limits Kubernetes judges the rules of custom resources, and with its blind spots: a rule is taken where Kubernetes
-//! takes it.
+//! Takes a checked expression and the maximum size of the value that it reads. Returns the cost in the units of cel-go's
+//! estimator, which Kubernetes uses to limit the validation rules of custom resources. The estimator's blind spots are
+//! reproduced, so that a rule is accepted whenever Kubernetes accepts it.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#resource-use-by-validation-functions>
 
 mod calls;

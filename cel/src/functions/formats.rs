@@ -1,4 +1,4 @@
-//! `format`: named formats of strings.
+//! The `format` library: named string formats.
 
 use std::sync::LazyLock;
 

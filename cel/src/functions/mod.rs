@@ -1,6 +1,6 @@
-//! The libraries: what is not an operator.
+//! The function libraries, one per file: all functions that are not operators.
 //!
-//! In: a function's name, the value it is called on, its arguments. Out: its value. One file a library.
+//! A call is dispatched on the function name, the receiver and the arguments.
 
 pub mod convert;
 mod formats;

@@ -1,4 +1,4 @@
-//! Addresses, networks and URLs.
+//! Functions for IP addresses, CIDRs and URLs.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},

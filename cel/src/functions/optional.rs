@@ -1,4 +1,4 @@
-//! Values that may be absent.
+//! Functions for optional values.
 
 use super::Result;
 use crate::{error::EvalError, value::Value};

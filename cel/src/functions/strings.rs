@@ -1,4 +1,4 @@
-//! Strings, and regular expressions on them.
+//! String and regular expression functions.
 
 use super::{Result, text_format};
 use crate::{error::EvalError, patterns::Patterns, value::Value};

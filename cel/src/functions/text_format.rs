@@ -1,4 +1,4 @@
-//! `string.format`: `%s`, `%d`, `%f`, `%e`, `%b`, `%x`, `%X`, `%o`. Numbers are written as in English.
+//! `string.format`: `%s`, `%d`, `%f`, `%e`, `%b`, `%x`, `%X`, `%o`. Numbers are formatted for the English locale.
 
 use super::Result;
 use crate::{

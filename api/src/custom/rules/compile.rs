@@ -1,4 +1,4 @@
-//! Rules are read once, with all that can be wrong with them before there is an object.
+//! Compiles validation rules once, and reports every error that can be detected without an object.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! What a change of an object may leave as it was, and what was stored before anybody looked at it.
+//! Tests of validation ratcheting on updates, and of objects that were stored without being validated.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Which requests a webhook or policy is about.
+//! Defaults and validation for the fields that select which requests a webhook or policy matches.
 
 use std::collections::BTreeSet;
 
@@ -143,7 +143,7 @@ pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
 
 /// Whether an expression is one, and of the right type.
 pub(super) fn compiles(expression: &At<'_>, scope: &Scope, returns: Returns, errors: &mut Errors) -> Option<Type> {
-    scope.check(expression.text(), returns).map_err(|mistake| mistake.tell(expression, errors)).ok()
+    scope.check(expression.text(), returns).map_err(|mistake| mistake.report(expression, errors)).ok()
 }
 
 /// Expressions that a request must fulfil besides.

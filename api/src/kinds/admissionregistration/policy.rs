@@ -1,6 +1,6 @@
-//! ValidatingAdmissionPolicy, MutatingAdmissionPolicy, and their bindings.
+//! The strategies for ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings.
 //!
-//! Expressions are compiled when they are written down; what they mean to a request is judged where it is asked.
+//! Expressions are compiled here when a policy is written. They are evaluated during admission.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ const AUDIT_ANNOTATIONS_MAX: usize = 20;
 /// Bytes of an annotation's expression.
 const VALUE_BYTES_MAX: usize = 5 * 1024;
 const NEITHER: &str = "validations or auditAnnotations must contain at least one item";
-const PARAM_KIND: Column = column("ParamKind", "string", 0, "Kind of the objects that it takes parameters from.");
+const PARAM_KIND: Column = column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
 
 /// ValidatingAdmissionPolicy.
 pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
@@ -57,7 +57,7 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
         }
     },
     warnings: matching::warnings,
-    columns: &[NAME, column("Validations", "integer", 0, "Rules that a request must keep."), PARAM_KIND, AGE],
+    columns: &[NAME, column("Validations", "integer", 0, "Number of validation rules."), PARAM_KIND, AGE],
     cells: |object, now| cells(object, "/spec/validations", now),
     ..Kind::COUNTED_WITH_STATUS
 };
@@ -103,7 +103,7 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
         spec.get("reinvocationPolicy").required_one_of(&["IfNeeded", "Never"], errors);
     },
     warnings: matching::warnings,
-    columns: &[NAME, column("Mutations", "integer", 0, "Changes that it makes to a request."), PARAM_KIND, AGE],
+    columns: &[NAME, column("Mutations", "integer", 0, "Number of mutations."), PARAM_KIND, AGE],
     cells: |object, now| cells(object, "/spec/mutations", now),
     ..Kind::COUNTED
 };
@@ -151,8 +151,8 @@ const MUTATING_BINDING: Kind = Kind {
     warnings: matching::warnings,
     columns: &[
         NAME,
-        column("PolicyName", "string", 0, "Policy that it puts in force."),
-        column("ParamRef", "string", 0, "Objects that its parameters come from."),
+        column("PolicyName", "string", 0, "Name of the bound policy."),
+        column("ParamRef", "string", 0, "Reference to the parameter objects."),
         AGE,
     ],
     cells: |object, now| vec![name(object), json!(text(object, "/spec/policyName")), json!(param_name(object)), age(object, now)],

@@ -1,4 +1,4 @@
-//! MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
+//! The strategies for MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::{
     strategy::Column,
 };
 
-const COLUMNS: &[Column] = &[NAME, column("Webhooks", "integer", 0, "Webhooks that are asked."), AGE];
+const COLUMNS: &[Column] = &[NAME, column("Webhooks", "integer", 0, "Number of webhooks."), AGE];
 
 /// MutatingWebhookConfiguration.
 pub static MUTATING_WEBHOOK_CONFIGURATION: Kind = Kind {

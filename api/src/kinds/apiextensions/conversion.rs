@@ -1,4 +1,4 @@
-//! How objects of one version become those of another.
+//! Validation of a CRD's `spec.conversion`.
 
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ pub(super) fn check(conversion: &Value, errors: &mut Errors) {
 }
 
 /// A mistake in the authority of the webhook. A new definition may have one, which keeps it from being established.
-pub(super) fn check_authority(conversion: &Value, errors: &mut Errors) {
+pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     let bundle = At::new(conversion, "spec.conversion").get("webhook.clientConfig.caBundle");
     if let Some(problem) = ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook") {
         bundle.shown_at("spec.conversion.webhookClientConfig.caBundle").invalid(problem, errors);

@@ -1,7 +1,7 @@
-//! Kubernetes' own keywords in a schema: how lists and maps merge, and the texts around rules.
+//! Validation of the `x-kubernetes-*` schema extensions: list and map types, and the text fields of validation rules.
 //!
-//! In: one level of a schema. Out: a [`FieldError`] for each mistake, in Kubernetes' words. Whether a rule itself makes
-//! sense is judged apart, by compiling it.
+//! Checks one level of a schema and returns a [`FieldError`] with Kubernetes' message for each error. The rule expressions are
+//! checked separately, by compiling them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Paths to a field, such as `.spec.host` or `.spec['a-b']`, followed through a schema.
+//! Resolves field paths such as `.spec.host` or `.spec['a-b']` against a schema.
 
 use serde_json::{Map, Value};
 

@@ -1,6 +1,7 @@
-//! Keywords of a custom resource's schema: which Kubernetes takes, and which must stand together.
+//! Validation of the keywords in a CRD schema: which ones Kubernetes supports, and in which combinations.
 //!
-//! In: the schema as it was written. Out: a [`FieldError`] for each mistake, in Kubernetes' words.
+//! Takes the unparsed schema and returns a [`FieldError`] with Kubernetes' message for each error.
+//!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#validation>
 
 use serde_json::{Map, Value};

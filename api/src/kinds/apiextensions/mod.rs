@@ -1,4 +1,4 @@
-//! CustomResourceDefinition.
+//! The strategy for CustomResourceDefinition objects.
 //!
 //! <https://kubernetes.io/docs/reference/kubernetes-api/extend-resources/custom-resource-definition-v1/>
 
@@ -203,7 +203,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
         }
     }
     if established && ca_bundle::problem(&old["spec"]["conversion"]).is_none() {
-        conversion::check_authority(&new["spec"]["conversion"], errors);
+        conversion::check_ca_bundle(&new["spec"]["conversion"], errors);
     }
     // What was taken once may stay, or nobody could change anything else after an upgrade.
     if !errors.is_empty() {

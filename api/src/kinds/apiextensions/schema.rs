@@ -1,4 +1,4 @@
-//! The schema of one version: its form, its defaults, its rules and what they cost.
+//! Validation of one CRD version's schema: its structure, defaults, validation rules and their cost.
 
 use serde_json::Value;
 

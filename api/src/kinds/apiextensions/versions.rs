@@ -1,5 +1,7 @@
-//! Versions of a definition. What all of them share is judged once and called by the name of the whole, as Kubernetes
-//! does: a definition of one version hears of `spec.validation`, one whose versions differ of `spec.versions[0].schema`.
+//! Validation of a CRD's versions.
+//!
+//! As in Kubernetes, a setting that all versions share is validated once and reported under its top-level path: errors name
+//! `spec.validation` for a CRD with one version, and `spec.versions[0].schema` for a CRD whose versions differ.
 
 use std::collections::BTreeSet;
 

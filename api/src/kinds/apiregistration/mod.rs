@@ -1,4 +1,4 @@
-//! Kinds of the group `apiregistration.k8s.io`: APIService.
+//! Kinds in the `apiregistration.k8s.io` API group: APIService.
 
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ pub static API_SERVICE: Kind = Kind {
             group.required("only v1 may have an empty group and it better be legacy kube", errors);
         }
         group.named(names::dns_subdomain, errors);
-        version.judged(names::dns_1035_label, errors);
+        version.validate_with(names::dns_1035_label, errors);
         for (field, limit) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1_000)] {
             let at = spec.get(field);
             let number = at.number().unwrap_or(0);
@@ -74,7 +74,7 @@ pub static API_SERVICE: Kind = Kind {
     columns: &[
         NAME,
         column("Service", "string", 0, "Service that serves the group version."),
-        column("Available", "string", 0, "Whether it can be reached."),
+        column("Available", "string", 0, "Whether the API service is available."),
         AGE,
     ],
     cells: |object, now| {

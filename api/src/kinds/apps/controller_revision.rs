@@ -1,4 +1,4 @@
-//! ControllerRevision.
+//! The strategy for ControllerRevision objects.
 
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ pub static CONTROLLER_REVISION: Kind = Kind {
     validate_update: |new, old, errors| At::root(new).get("data").immutable(&At::root(old).get("data"), errors),
     columns: &[
         NAME,
-        column("Controller", "string", 0, "Whose revision it is."),
+        column("Controller", "string", 0, "Controller that owns the revision."),
         column("Revision", "string", 0, "Number of the revision."),
         AGE,
     ],

@@ -1,4 +1,4 @@
-//! DaemonSet.
+//! The strategy for DaemonSet objects.
 
 use serde_json::{Value, json};
 
@@ -81,16 +81,16 @@ pub static DAEMON_SET: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Desired", "integer", 0, "Nodes that should run the pod."),
-        column("Current", "integer", 0, "Nodes that run the pod and should."),
-        column("Ready", "integer", 0, "Nodes whose pod is ready."),
-        column("Up-to-date", "integer", 0, "Nodes whose pod is of the newest template."),
-        column("Available", "integer", 0, "Nodes whose pod has been ready long enough."),
-        column("Node Selector", "string", 0, "Labels of the nodes."),
+        column("Desired", "integer", 0, "Number of nodes that should run the pod."),
+        column("Current", "integer", 0, "Number of nodes that should run the pod and do."),
+        column("Ready", "integer", 0, "Number of nodes whose pod is ready."),
+        column("Up-to-date", "integer", 0, "Number of nodes whose pod has the latest template."),
+        column("Available", "integer", 0, "Number of nodes whose pod has been ready for minReadySeconds."),
+        column("Node Selector", "string", 0, "Node selector of the pod template."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
         column("Images", "string", 1, "Images of the template's containers."),
-        column("Selector", "string", 1, "Labels of its pods."),
+        column("Selector", "string", 1, "Label selector for the pods."),
     ],
     cells: |object, now| {
         let number = |field: &str| json!(object["status"][field].as_i64().unwrap_or(0));

@@ -1,4 +1,4 @@
-//! Kinds of the group `apps`.
+//! Kinds in the `apps` API group.
 
 mod controller_revision;
 mod daemon_set;

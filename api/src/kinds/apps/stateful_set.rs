@@ -1,4 +1,4 @@
-//! StatefulSet.
+//! The strategy for StatefulSet objects.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,12 @@ pub static STATEFUL_SET: Kind = Kind {
     create: |object, _now| object["status"] = json!({"replicas": 0, "availableReplicas": 0}),
     validate: check,
     validate_update: |new, old, errors| {
-        errors.retain(is_judged_again);
+        errors.retain(applies_to_update);
         // Templates were not always looked into: a set with a wrong one can still be scaled or mended.
         if errors.iter().any(is_within_template) {
             let mut before = Vec::new();
             check(old, &mut before);
-            if before.iter().any(is_judged_again) {
+            if before.iter().any(applies_to_update) {
                 errors.retain(|error| !is_within_template(error));
             }
         }
@@ -68,7 +68,7 @@ pub static STATEFUL_SET: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Ready", "string", 0, "Pods that are ready, of those wanted."),
+        column("Ready", "string", 0, "Number of ready pods out of the desired number."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
         column("Images", "string", 1, "Images of the template's containers."),
@@ -83,7 +83,7 @@ pub static STATEFUL_SET: Kind = Kind {
 };
 
 /// Whether a mistake is one in an update too. These may not change, so what is wrong with new ones does not matter.
-fn is_judged_again(error: &FieldError) -> bool {
+fn applies_to_update(error: &FieldError) -> bool {
     !["spec.volumeClaimTemplates", "spec.serviceName"].iter().any(|field| error.field.starts_with(field))
 }
 

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscaler: v2, which is stored, and what v1 leaves out otherwise.
+//! The strategies for HorizontalPodAutoscaler: v2, the storage version, and v1, whose defaults differ.
 
 use serde_json::{Value, json};
 
@@ -39,11 +39,11 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Reference", "string", 0, "What is scaled."),
-        column("Targets", "string", 0, "What was measured, and what is aimed at."),
-        column("MinPods", "string", 0, "Fewest pods."),
-        column("MaxPods", "string", 0, "Most pods."),
-        column("Replicas", "string", 0, "Pods that were seen last."),
+        column("Reference", "string", 0, "Reference to the scale target."),
+        column("Targets", "string", 0, "Current and target values of the metrics."),
+        column("MinPods", "string", 0, "Minimum number of replicas."),
+        column("MaxPods", "string", 0, "Maximum number of replicas."),
+        column("Replicas", "string", 0, "Last observed number of replicas."),
         AGE,
     ],
     cells: |object, now| {

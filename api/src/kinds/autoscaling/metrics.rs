@@ -1,4 +1,4 @@
-//! What an autoscaler measures: checks of its metrics, and how a table shows them.
+//! Validation and table output for the metrics of a HorizontalPodAutoscaler.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Kinds of the group `autoscaling`.
+//! Kinds in the `autoscaling` API group.
 
 mod horizontal_pod_autoscaler;
 mod metrics;

@@ -1,4 +1,4 @@
-//! References to objects that are scaled or measured.
+//! Validation of references to scale targets and to the objects that metrics describe.
 
 use crate::{
     kinds::{check::At, kind::Errors},

@@ -1,4 +1,4 @@
-//! CronJob.
+//! The strategy for CronJob objects.
 
 use serde_json::{Value, json};
 
@@ -51,15 +51,15 @@ pub static CRON_JOB: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Schedule", "string", 0, "When jobs are made."),
+        column("Schedule", "string", 0, "Schedule in cron format."),
         column("Timezone", "string", 0, "Time zone of the schedule."),
-        column("Suspend", "boolean", 0, "Whether no jobs are made."),
-        column("Active", "integer", 0, "Jobs that are running."),
-        column("Last Schedule", "string", 0, "Time since a job was made last."),
+        column("Suspend", "boolean", 0, "Whether job creation is suspended."),
+        column("Active", "integer", 0, "Number of running jobs."),
+        column("Last Schedule", "string", 0, "Time since a job was last scheduled."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
         column("Images", "string", 1, "Images of the template's containers."),
-        column("Selector", "string", 1, "Labels of the pods."),
+        column("Selector", "string", 1, "Label selector for the pods."),
     ],
     cells: |object, now| {
         let zone = text(object, "/spec/timeZone");

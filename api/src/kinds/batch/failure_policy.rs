@@ -1,4 +1,4 @@
-//! What a job does when pods fail or succeed: its failure, success and replacement policies.
+//! Validation of a Job's pod failure policy, success policy and pod replacement policy.
 
 use std::collections::BTreeSet;
 

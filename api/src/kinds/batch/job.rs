@@ -1,4 +1,4 @@
-//! Job.
+//! The strategy for Job objects.
 
 use serde_json::{Map, Value, json};
 
@@ -65,13 +65,13 @@ pub static JOB: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Status", "string", 0, "Where the job stands."),
-        column("Completions", "string", 0, "Pods that have succeeded, of those wanted."),
+        column("Status", "string", 0, "Status of the job."),
+        column("Completions", "string", 0, "Number of succeeded pods out of the desired completions."),
         column("Duration", "string", 0, "How long the job took, or has been running."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
         column("Images", "string", 1, "Images of the template's containers."),
-        column("Selector", "string", 1, "Labels of its pods."),
+        column("Selector", "string", 1, "Label selector for the pods."),
     ],
     cells: |object, now| {
         let started = text(object, "/status/startTime");

@@ -1,4 +1,4 @@
-//! What a job's status may say: it does not contradict itself, nor take back what was final.
+//! Validation of a Job's status: it must be consistent and must not revert a terminal state.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Kinds of the group `batch`.
+//! Kinds in the `batch` API group.
 
 mod cron_job;
 mod failure_policy;

@@ -1,7 +1,6 @@
-//! Whether text is a cron schedule: five fields, or a word such as `@daily`.
+//! Validation of cron schedules: five fields, or a descriptor such as `@daily`.
 //!
-//! In: the text of `spec.schedule`. Out: what is wrong with it, in the words of the library that
-//! Kubernetes uses.
+//! Errors in `spec.schedule` have the messages of the cron library that Kubernetes uses.
 
 use std::num::IntErrorKind;
 

@@ -1,4 +1,4 @@
-//! ComponentStatus.
+//! The strategy for ComponentStatus objects.
 
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ pub static COMPONENT_STATUS: Kind = Kind {
     columns: &[
         NAME,
         column("Status", "string", 0, "Whether the component is healthy."),
-        column("Message", "string", 0, "What a healthy component says."),
-        column("Error", "string", 0, "What is wrong with it."),
+        column("Message", "string", 0, "Response to the health check."),
+        column("Error", "string", 0, "Error from the health check."),
     ],
     cells: |object, _now| {
         let healthy = items(object, "/conditions").find(|condition| condition["type"] == "Healthy");

@@ -1,4 +1,4 @@
-//! Endpoints.
+//! The strategy for Endpoints objects.
 
 use std::net::IpAddr;
 
@@ -45,7 +45,7 @@ fn check(object: &Value, errors: &mut Errors) {
             cidr::check_address(&ip, errors);
             address.get("hostname").named(names::dns_label, errors);
             if node.is_set() {
-                node.judged(names::dns_subdomain, errors);
+                node.validate_with(names::dns_subdomain, errors);
             }
             check_address(&ip, errors);
         }
@@ -58,7 +58,7 @@ fn check(object: &Value, errors: &mut Errors) {
             port.get("port").port(errors);
             port.get("protocol").required_one_of(&["SCTP", "TCP", "UDP"], errors);
             if port.get("appProtocol").is_set() {
-                port.get("appProtocol").judged(names::qualified_name, errors);
+                port.get("appProtocol").validate_with(names::qualified_name, errors);
             }
         }
     }

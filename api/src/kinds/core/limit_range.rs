@@ -1,4 +1,4 @@
-//! LimitRange.
+//! The strategy for LimitRange objects.
 
 use std::collections::BTreeSet;
 

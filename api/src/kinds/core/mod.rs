@@ -1,4 +1,4 @@
-//! Kinds of the core group.
+//! Kinds in the core API group.
 
 mod component_status;
 mod endpoints;

@@ -1,4 +1,4 @@
-//! PersistentVolume.
+//! The strategy for PersistentVolume objects.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -87,13 +87,13 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
     columns: &[
         NAME,
         column("Capacity", "string", 0, "Size of the volume."),
-        column("Access Modes", "string", 0, "How the volume may be used."),
-        column("Reclaim Policy", "string", 0, "What becomes of it when its claim goes."),
-        column("Status", "string", 0, "Where the volume stands."),
+        column("Access Modes", "string", 0, "Access modes of the volume."),
+        column("Reclaim Policy", "string", 0, "What happens to the volume when its claim is deleted."),
+        column("Status", "string", 0, "Phase of the volume."),
         column("Claim", "string", 0, "Claim that it is bound to."),
-        column("StorageClass", "string", 0, "Class of the volume."),
-        column("VolumeAttributesClass", "string", 0, "Class of the volume's attributes."),
-        column("Reason", "string", 0, "Why the volume is in its status."),
+        column("StorageClass", "string", 0, "StorageClass of the volume."),
+        column("VolumeAttributesClass", "string", 0, "VolumeAttributesClass of the volume."),
+        column("Reason", "string", 0, "Reason for the volume's phase."),
         AGE,
         column("VolumeMode", "string", 1, "Whether the volume is a file system or a block device."),
     ],

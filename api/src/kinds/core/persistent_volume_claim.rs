@@ -1,4 +1,4 @@
-//! PersistentVolumeClaim, and what its columns share with those of PersistentVolume.
+//! The strategy for PersistentVolumeClaim objects, and the column helpers that it shares with PersistentVolume.
 
 use serde_json::{Value, json};
 
@@ -52,12 +52,12 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     validate_status: |new, _old, errors| check_status(&At::root(new).get("status"), errors),
     columns: &[
         NAME,
-        column("Status", "string", 0, "Where the claim stands."),
+        column("Status", "string", 0, "Status of the claim."),
         column("Volume", "string", 0, "Volume that it is bound to."),
-        column("Capacity", "string", 0, "Size of that volume."),
-        column("Access Modes", "string", 0, "How the volume may be used."),
-        column("StorageClass", "string", 0, "Class of the volume."),
-        column("VolumeAttributesClass", "string", 0, "Class of the volume's attributes."),
+        column("Capacity", "string", 0, "Capacity of the bound volume."),
+        column("Access Modes", "string", 0, "Access modes of the volume."),
+        column("StorageClass", "string", 0, "StorageClass of the volume."),
+        column("VolumeAttributesClass", "string", 0, "VolumeAttributesClass of the volume."),
         AGE,
         column("VolumeMode", "string", 1, "Whether the volume is a file system or a block device."),
     ],

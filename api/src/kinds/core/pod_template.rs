@@ -1,4 +1,4 @@
-//! PodTemplate.
+//! The strategy for PodTemplate objects.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! Which pods a quota counts: its scopes, and what they may be combined with.
+//! Validation of ResourceQuota scopes, which select the pods that a quota counts, and of their allowed combinations.
 
 use crate::kinds::{check::At, kind::Errors, pod::requirements};
 

@@ -1,4 +1,4 @@
-//! ReplicationController.
+//! The strategy for ReplicationController objects.
 
 use serde_json::{Value, json};
 
@@ -37,13 +37,13 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
     warnings: |object, old| warnings::of_workload(object, old, "spec.template"),
     columns: &[
         NAME,
-        column("Desired", "integer", 0, "Pods that are wanted."),
-        column("Current", "integer", 0, "Pods that are there."),
-        column("Ready", "integer", 0, "Pods that are ready."),
+        column("Desired", "integer", 0, "Desired number of pods."),
+        column("Current", "integer", 0, "Current number of pods."),
+        column("Ready", "integer", 0, "Number of ready pods."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
         column("Images", "string", 1, "Images of the template's containers."),
-        column("Selector", "string", 1, "Labels of its pods."),
+        column("Selector", "string", 1, "Label selector for the pods."),
     ],
     cells: |object, now| {
         let number = |pointer: &str| json!(object.at(pointer).and_then(Value::as_i64).unwrap_or(0));

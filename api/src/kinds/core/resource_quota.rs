@@ -1,4 +1,4 @@
-//! ResourceQuota.
+//! The strategy for ResourceQuota objects.
 
 use std::collections::BTreeSet;
 
@@ -49,8 +49,8 @@ pub static RESOURCE_QUOTA: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Request", "string", 0, "What is used, and how much may be."),
-        column("Limit", "string", 0, "What is used of limits, and how much may be."),
+        column("Request", "string", 0, "Usage and hard limit for requests."),
+        column("Limit", "string", 0, "Usage and hard limit for limits."),
         AGE,
     ],
     cells: |object, now| {

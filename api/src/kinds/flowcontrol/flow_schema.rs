@@ -1,4 +1,4 @@
-//! FlowSchema.
+//! The strategy for FlowSchema objects.
 
 use serde_json::{Value, json};
 
@@ -55,11 +55,11 @@ pub static FLOW_SCHEMA: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("PriorityLevel", "string", 0, "Priority level that requests go to."),
-        column("MatchingPrecedence", "string", 0, "The least of the schemas that match decides."),
-        column("DistinguisherMethod", "string", 0, "What tells flows apart."),
+        column("PriorityLevel", "string", 0, "Priority level of matching requests."),
+        column("MatchingPrecedence", "string", 0, "The matching schema with the lowest value applies."),
+        column("DistinguisherMethod", "string", 0, "How requests are divided into flows."),
         AGE,
-        column("MissingPL", "string", 0, "Whether there is no such priority level."),
+        column("MissingPL", "string", 0, "Whether the referenced priority level is missing."),
     ],
     cells: |object, now| {
         let method = text(object, "/spec/distinguisherMethod/type");
@@ -125,7 +125,7 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
         match (own, at.is_set()) {
             (true, false) => at.required(&format!("{field} is required when subject kind is '{kind}'"), errors),
             (false, true) => at.forbidden(format!("{field} is forbidden when subject kind is not '{kind}'"), errors),
-            (true, true) if kind == "ServiceAccount" => check_account(&at, errors),
+            (true, true) if kind == "ServiceAccount" => check_service_account(&at, errors),
             (true, true) => {
                 at.get("name").must_be_set(errors);
             }
@@ -135,7 +135,7 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
 }
 
 /// A service account, or all of a namespace.
-fn check_account(account: &At<'_>, errors: &mut Errors) {
+fn check_service_account(account: &At<'_>, errors: &mut Errors) {
     let (name, namespace) = (account.get("name"), account.get("namespace"));
     if name.text() != "*" {
         name.must_be_named(names::dns_subdomain, errors);

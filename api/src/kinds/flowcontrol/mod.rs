@@ -1,4 +1,4 @@
-//! Kinds of the group `flowcontrol.apiserver.k8s.io`.
+//! Kinds in the `flowcontrol.apiserver.k8s.io` API group.
 
 mod flow_schema;
 mod priority_level_configuration;

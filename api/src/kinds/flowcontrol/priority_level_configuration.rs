@@ -1,4 +1,4 @@
-//! PriorityLevelConfiguration.
+//! The strategy for PriorityLevelConfiguration objects.
 
 use serde_json::{Value, json};
 
@@ -72,10 +72,10 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     columns: &[
         NAME,
         column("Type", "string", 0, "Whether the level is limited."),
-        column("NominalConcurrencyShares", "string", 0, "Its share of what runs at once."),
-        column("Queues", "string", 0, "Queues that requests wait in."),
-        column("HandSize", "string", 0, "Queues that one flow may use."),
-        column("QueueLengthLimit", "string", 0, "Requests that wait in one queue."),
+        column("NominalConcurrencyShares", "string", 0, "The level's share of the concurrency limit."),
+        column("Queues", "string", 0, "Number of queues."),
+        column("HandSize", "string", 0, "Number of queues that one flow may use."),
+        column("QueueLengthLimit", "string", 0, "Maximum number of requests in one queue."),
         AGE,
     ],
     cells: |object, now| {

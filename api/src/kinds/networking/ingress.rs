@@ -1,4 +1,4 @@
-//! Ingress.
+//! The strategy for Ingress objects.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -49,9 +49,9 @@ pub static INGRESS: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Class", "string", 0, "Class of the controller that serves it."),
+        column("Class", "string", 0, "Name of the IngressClass."),
         column("Hosts", "string", 0, "Host names that it serves."),
-        column("Address", "string", 0, "Where it is reached."),
+        column("Address", "string", 0, "Addresses of the load balancer."),
         column("Ports", "string", 0, "Ports that it serves."),
         AGE,
     ],
@@ -104,14 +104,14 @@ fn check(object: &Value, errors: &mut Errors) {
         for host in tls.items("hosts") {
             check_host(&host, errors);
             if host.is_empty() {
-                host.judged(names::dns_subdomain, errors);
+                host.validate_with(names::dns_subdomain, errors);
             }
         }
         tls.get("secretName").named(names::dns_subdomain, errors);
     }
     let class = spec.get("ingressClassName");
     if class.is_set() {
-        class.judged(names::dns_subdomain, errors);
+        class.validate_with(names::dns_subdomain, errors);
     }
 }
 

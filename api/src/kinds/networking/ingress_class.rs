@@ -1,4 +1,4 @@
-//! IngressClass.
+//! The strategy for IngressClass objects.
 
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub static INGRESS_CLASS: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Controller", "string", 0, "Who serves ingresses of the class."),
+        column("Controller", "string", 0, "Controller that handles ingresses of this class."),
         column("Parameters", "string", 0, "Object with settings for the controller."),
         AGE,
     ],

@@ -1,4 +1,4 @@
-//! IPAddress.
+//! The strategy for IPAddress objects.
 
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ use crate::{
 
 /// IPAddress.
 pub static IP_ADDRESS: Kind = Kind {
-    name: |name| cidr::mistake_of_plain_address(name).into_iter().collect(),
+    name: |name| cidr::canonical_address_error(name).into_iter().collect(),
     validate: |object, errors| {
         let parent = At::root(object).get("spec.parentRef");
         if parent.is_absent() {
@@ -29,7 +29,7 @@ pub static IP_ADDRESS: Kind = Kind {
     validate_update: |new, old, errors| {
         At::root(new).get("spec.parentRef").immutable(&At::root(old).get("spec.parentRef"), errors);
     },
-    columns: &[NAME, column("ParentRef", "string", 0, "Object that has the address.")],
+    columns: &[NAME, column("ParentRef", "string", 0, "Object that the address is allocated to.")],
     cells: |object, _now| vec![name(object), json!(parent(object))],
     ..Kind::NEW
 };

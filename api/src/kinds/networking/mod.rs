@@ -1,4 +1,4 @@
-//! Kinds of the group `networking.k8s.io`.
+//! Kinds in the `networking.k8s.io` API group.
 
 mod ingress;
 mod ingress_class;

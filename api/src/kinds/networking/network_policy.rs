@@ -1,4 +1,4 @@
-//! NetworkPolicy.
+//! The strategy for NetworkPolicy objects.
 
 use serde_json::{Value, json};
 
@@ -43,8 +43,8 @@ pub static NETWORK_POLICY: Kind = Kind {
         }
         types.each().for_each(|type_| type_.one_of(&["Ingress", "Egress"], errors));
     },
-    validate_update: |_, old, errors| cidr::forgive(errors, ranges(old)),
-    columns: &[NAME, column("Pod-Selector", "string", 0, "Labels of the pods that it is about."), AGE],
+    validate_update: |_, old, errors| cidr::ratchet(errors, ranges(old)),
+    columns: &[NAME, column("Pod-Selector", "string", 0, "Selector for the pods that the policy applies to."), AGE],
     cells: |object, now| vec![name(object), json!(selector_text(&object["spec"]["podSelector"])), age(object, now)],
     warnings: warnings::of_network_policy,
     ..Kind::COUNTED
@@ -67,7 +67,7 @@ fn check_port(at: &At<'_>, errors: &mut Errors) {
             if end.is_set() {
                 end.invalid("may not be specified when `port` is non-numeric", errors);
             }
-            port.judged(names::port_name, errors);
+            port.validate_with(names::port_name, errors);
         }
         Value::Number(_) => {
             port.port(errors);

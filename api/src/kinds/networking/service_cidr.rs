@@ -1,4 +1,4 @@
-//! ServiceCIDR.
+//! The strategy for ServiceCIDR objects.
 
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ pub static SERVICE_CIDR: Kind = Kind {
             check(&new, errors);
         }
     },
-    columns: &[NAME, column("CIDRs", "string", 0, "Ranges that Services get their addresses from."), AGE],
+    columns: &[NAME, column("CIDRs", "string", 0, "Ranges from which cluster IPs are allocated."), AGE],
     cells: |object, now| {
         let ranges = items(object, "/spec/cidrs").filter_map(Value::as_str).map(str::to_owned);
         vec![name(object), json!(joined(ranges)), age(object, now)]

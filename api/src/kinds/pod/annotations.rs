@@ -1,5 +1,5 @@
-//! Annotations of pods that mean something: that a node runs a pod by itself, what its deletion costs, and the profiles of
-//! seccomp and AppArmor that fields have replaced.
+//! Validation of well-known pod annotations: the mirror pod marker, the deletion cost, and the seccomp and AppArmor profiles that
+//! fields have superseded.
 //!
 //! <https://kubernetes.io/docs/reference/labels-annotations-taints/>
 

@@ -1,4 +1,4 @@
-//! One line about a pod, as `kubectl get pods` shows it.
+//! The table row of a pod, as `kubectl get pods` shows it.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -12,14 +12,14 @@ use crate::{
 
 pub const COLUMNS: &[Column] = &[
     NAME,
-    column("Ready", "string", 0, "Containers that are ready, of all."),
-    column("Status", "string", 0, "Where the pod is in its life."),
-    column("Restarts", "string", 0, "How often containers were restarted."),
+    column("Ready", "string", 0, "Number of ready containers out of the total."),
+    column("Status", "string", 0, "Summary of the pod's status."),
+    column("Restarts", "string", 0, "Number of container restarts."),
     AGE,
     column("IP", "string", 1, "Address of the pod."),
     column("Node", "string", 1, "Node that it runs on."),
-    column("Nominated Node", "string", 1, "Node that is being cleared for it."),
-    column("Readiness Gates", "string", 1, "Gates that are open, of all."),
+    column("Nominated Node", "string", 1, "Node on which pods are being preempted for this pod."),
+    column("Readiness Gates", "string", 1, "Number of satisfied readiness gates out of the total."),
 ];
 
 /// All that is looked at here.
@@ -121,11 +121,11 @@ impl<'a> Summary<'a> {
         let known = [if is_gated { "SchedulingGated" } else { "" }, text(pod, "/status/reason"), text(pod, "/status/phase")];
         let status = known.into_iter().find(|text| !text.is_empty()).unwrap_or_default().to_owned();
         let mut summary = Self { ready: 0, status, restarts: Restarts::default() };
-        let (is_initializing, beside) = summary.look_at_init(pod);
+        let (is_initializing, beside) = summary.add_init_containers(pod);
         if !is_initializing || condition("Initialized").is_some_and(|condition| condition["status"] == "True") {
             let is_ready = condition("Ready").is_some_and(|condition| condition["status"] == "True");
             summary.restarts = beside;
-            summary.look_at_main(pod, is_ready);
+            summary.add_containers(pod, is_ready);
         }
         match text(pod, "/status/reason") {
             _ if pod.at("/metadata/deletionTimestamp").is_none() => {}
@@ -137,7 +137,7 @@ impl<'a> Summary<'a> {
     }
 
     /// Whether a container that has to end first has not, and how often those were restarted that go on.
-    fn look_at_init(&mut self, pod: &'a Value) -> (bool, Restarts<'a>) {
+    fn add_init_containers(&mut self, pod: &'a Value) -> (bool, Restarts<'a>) {
         let mut beside = Restarts::default();
         for (index, status) in items(pod, "/status/initContainerStatuses").enumerate() {
             let mut containers = items(pod, "/spec/initContainers");
@@ -166,7 +166,7 @@ impl<'a> Summary<'a> {
         (false, beside)
     }
 
-    fn look_at_main(&mut self, pod: &'a Value, is_ready: bool) {
+    fn add_containers(&mut self, pod: &'a Value, is_ready: bool) {
         let (mut runs, mut error) = (false, None);
         for status in items(pod, "/status/containerStatuses").collect::<Vec<_>>().into_iter().rev() {
             self.restarts.add(status);

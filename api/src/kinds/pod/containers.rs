@@ -1,4 +1,4 @@
-//! A pod's containers: regular ones, those that run before them, and those that come later to look around.
+//! Validation of a pod's regular, init and ephemeral containers.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/>
 

@@ -1,4 +1,4 @@
-//! What a user may leave out of a pod's specification, as v1.36 fills it in.
+//! Defaults for a pod spec, as Kubernetes v1.36 sets them.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! Variables of containers, and the fields of a pod that they and files are made of.
+//! Validation of container environment variables, and of the downward API references that variables and volume files use.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/downward-api/>
 
@@ -67,7 +67,7 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
         check_resource(&resource, false, errors);
     }
     for key in ["configMapKeyRef", "secretKeyRef"].map(|field| source.get(field)).iter().filter(|key| key.is_set()) {
-        key.get("name").judged(names::dns_subdomain, errors);
+        key.get("name").validate_with(names::dns_subdomain, errors);
         key.get("key").must_be_named(names::config_map_key, errors);
     }
     check_file(&source.get("fileKeyRef"), errors);

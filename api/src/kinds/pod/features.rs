@@ -1,4 +1,4 @@
-//! What a node must be able to do for a pod, beyond what every node can: nodes declare it in `status.declaredFeatures`.
+//! The optional node features that a pod requires. Nodes declare theirs in `status.declaredFeatures`.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-declared-features/>
 

@@ -1,4 +1,4 @@
-//! What probes and hooks do.
+//! Validation of probes, lifecycle hooks and their handlers.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>
 
@@ -61,7 +61,7 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
     check_port(&request.get("port"), errors);
     request.get("scheme").one_of(&["HTTP", "HTTPS"], errors);
     for name in request.items("httpHeaders").map(|header| header.get("name")) {
-        name.shown_at(request.path.field("httpHeaders")).judged(names::http_header, errors);
+        name.shown_at(request.path.field("httpHeaders")).validate_with(names::http_header, errors);
     }
 }
 
@@ -76,7 +76,7 @@ fn check_sleep(sleep: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
 /// A port by number or by name.
 fn check_port(port: &At<'_>, errors: &mut Errors) {
     if port.value.is_string() {
-        return port.judged(names::port_name, errors);
+        return port.validate_with(names::port_name, errors);
     }
     let number = port.number().unwrap_or(0);
     if !(1..=65_535).contains(&number) {

@@ -1,4 +1,4 @@
-//! Pod: defaults, checks and columns, and what others need to know of a pod's specification.
+//! The strategy for Pod objects (defaults, validation and columns), and pod spec helpers for other components.
 
 mod annotations;
 mod columns;
@@ -51,7 +51,7 @@ impl Strategy for PodStrategy {
 
     fn prepare_for_create(&self, object: &mut Value, now: Timestamp) {
         object["status"] = json!({ "phase": "Pending", "qosClass": resources::qos_class(&object["spec"]) });
-        placement::tell_gated(object, now);
+        placement::set_gated_condition(object, now);
         profiles::set_from_annotations(object);
         placement::select_by_own_labels(object);
     }

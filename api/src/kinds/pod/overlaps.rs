@@ -1,4 +1,4 @@
-//! Files that one volume would lay over one another: a warning, for the last one wins.
+//! Warnings for overlapping file paths within one volume, where the last file wins.
 
 use crate::kinds::check::At;
 
@@ -26,16 +26,16 @@ pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
     for field in ["configMap", "secret", "downwardAPI"] {
         let source = volume.get(field);
         let files = items(&source, "").collect();
-        tell(volume, &kind(field, &source), files, found);
+        warn_overlaps(volume, &kind(field, &source), files, found);
     }
     for _ in volume.items("projected.sources").filter(At::is_empty) {
         found.push(format!("volume {:?} (Projected) has no sources provided", volume.get("name").text()));
     }
     let files = volume.items("projected.sources").flat_map(|source| projected(&source)).collect();
-    tell(volume, "Projected", files, found);
+    warn_overlaps(volume, "Projected", files, found);
 }
 
-fn tell(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut Vec<String>) {
+fn warn_overlaps(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut Vec<String>) {
     for (index, file) in files.iter().enumerate() {
         for other in files[..index].iter().filter(|other| file.meets(other)) {
             let (name, both) = (volume.get("name").text(), format!("{} with {}", file.shown(), other.shown()));

@@ -1,4 +1,4 @@
-//! Where a pod may run: affinity, tolerations, spreading, in Kubernetes' words for what is wrong with them.
+//! Validation of a pod's scheduling constraints (affinity, tolerations and topology spread), with Kubernetes' messages.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 /// A pod behind gates says from the beginning why it doesn't run.
-pub(super) fn tell_gated(pod: &mut Value, now: Timestamp) {
+pub(super) fn set_gated_condition(pod: &mut Value, now: Timestamp) {
     if items(pod, "/spec/schedulingGates").next().is_some() {
         pod["status"]["conditions"] = json!([{
             "type": "PodScheduled", "status": "False", "lastProbeTime": null, "lastTransitionTime": time(now),
@@ -94,8 +94,8 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             _ => operator.quote_text("not a valid selector operator", errors),
         }
-        key.judged(names::qualified_name, errors);
-        values.each().filter(|_| is_required).for_each(|value| value.judged(names::label_value, errors));
+        key.validate_with(names::qualified_name, errors);
+        values.each().filter(|_| is_required).for_each(|value| value.validate_with(names::label_value, errors));
     }
     for requirement in term.items("matchFields") {
         let (key, operator, values) = (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
@@ -107,7 +107,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         if key.text() != "metadata.name" {
             key.quote_text("not a valid field selector key", errors);
         } else {
-            values.each().for_each(|value| value.judged(names::dns_subdomain, errors));
+            values.each().for_each(|value| value.validate_with(names::dns_subdomain, errors));
         }
     }
 }
@@ -117,14 +117,14 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
         selector.label_selector(errors);
     }
     for namespace in term.items("namespaces") {
-        namespace.shown_at(term.path.field("namespace")).judged(names::dns_label, errors);
+        namespace.shown_at(term.path.field("namespace")).validate_with(names::dns_label, errors);
     }
     check_label_keys(term, errors);
     let key = term.get("topologyKey");
     if key.is_empty() {
         key.required("can not be empty", errors);
     }
-    key.judged(names::qualified_name, errors);
+    key.validate_with(names::qualified_name, errors);
 }
 
 /// Keys of the pod's own labels that other pods shall have alike, or otherwise.
@@ -133,7 +133,7 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
     for keys in [&own, &other].into_iter().filter(|keys| !keys.is_empty()) {
         match selector.is_absent() {
             true => keys.forbidden("must not be specified when labelSelector is not set", errors),
-            false => keys.each().for_each(|key| key.judged(names::qualified_name, errors)),
+            false => keys.each().for_each(|key| key.validate_with(names::qualified_name, errors)),
         }
     }
     let mut selected: BTreeSet<&str> = selector.members("matchLabels").map(|(key, _)| key).collect();

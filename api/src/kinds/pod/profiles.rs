@@ -1,6 +1,7 @@
-//! Profiles of AppArmor and seccomp as annotations, which fields replace.
+//! The legacy AppArmor and seccomp annotations, which fields have superseded.
 //!
-//! In: a pod or template. Out: the fields that AppArmor's annotations stand for, and warnings.
+//! For a pod or pod template, derives the fields that correspond to the AppArmor annotations and produces warnings.
+//!
 //! <https://kubernetes.io/docs/tutorials/security/apparmor/#api-reference>
 
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! What a container, or a pod as a whole, asks for and may use: names, amounts, claims.
+//! Validation of container-level and pod-level resource requests and limits: resource names, quantities and claims.
 //!
 //! <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/>
 

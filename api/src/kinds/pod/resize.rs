@@ -1,4 +1,4 @@
-//! What a resize may change: how much CPU and memory a pod and its containers have, and nothing else.
+//! Validation of an in-place resize, which may change only the CPU and memory of a pod and its containers.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/#limitations>
 

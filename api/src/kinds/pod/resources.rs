@@ -1,4 +1,4 @@
-//! What a pod asks for and may use: the arithmetic that scheduler and kubelet share.
+//! Computes a pod's effective resource requests and limits. The scheduler and the kubelet share this code.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/init-containers/#resource-sharing-within-containers>
 

@@ -1,4 +1,4 @@
-//! Who a pod is on its node, and what it may do there.
+//! Validation of pod and container security contexts.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/security-context/>
 
@@ -245,7 +245,7 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
 fn check_others(context: &At<'_>, errors: &mut Errors) {
     let (account, profile) = (context.get("windowsOptions.gmsaCredentialSpecName"), context.get("appArmorProfile"));
     if account.is_set() {
-        account.judged(names::dns_subdomain, errors);
+        account.validate_with(names::dns_subdomain, errors);
     }
     if profile.is_absent() {
         return;

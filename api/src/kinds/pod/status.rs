@@ -1,4 +1,4 @@
-//! The status of a pod, as kubelets and others send it.
+//! Handling and validation of pod status updates from kubelets and other clients.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::annotations;
 use crate::{
-    cidr::mistake_of_address,
+    cidr::address_error,
     field::FieldError,
     kinds::{
         check::At,
@@ -54,7 +54,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         check_generation(&condition, &mut errors);
         let type_ = condition.get("type");
         if !OWN_CONDITIONS.contains(&type_.text()) {
-            type_.shown_at(condition.path.field("Type")).judged(names::qualified_name, &mut errors);
+            type_.shown_at(condition.path.field("Type")).validate_with(names::qualified_name, &mut errors);
         }
     }
     let nominated = status.get("nominatedNodeName");
@@ -100,7 +100,7 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
             name.duplicate(errors);
         }
         if made.is_set() {
-            made.judged(names::dns_subdomain, errors);
+            made.validate_with(names::dns_subdomain, errors);
         }
     }
 }
@@ -110,7 +110,7 @@ fn check_addresses(list: &At<'_>, before: &At<'_>, shape: &str, errors: &mut Err
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
     for address in list.each().filter(|address| !before.each().any(|before| before.value == address.value)) {
         let text = address.get("ip").text();
-        mistake_of_address(text).into_iter().for_each(|mistake| address.quote(&json!(text), mistake, errors));
+        address_error(text).into_iter().for_each(|mistake| address.quote(&json!(text), mistake, errors));
     }
     let of_six = list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
     if list.len() > 2 || list.len() == 2 && of_six != 1 {

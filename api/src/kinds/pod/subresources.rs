@@ -1,5 +1,4 @@
-//! Parts of a pod with a path of their own: `ephemeralcontainers`, to look into a pod that runs, and `resize`, to give
-//! it more or less.
+//! The pod subresources `ephemeralcontainers`, for debugging a running pod, and `resize`, for changing its resources.
 
 use serde_json::Value;
 

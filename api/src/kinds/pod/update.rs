@@ -1,4 +1,4 @@
-//! What an update of a pod may change.
+//! Validation of pod updates: which fields may change.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/#pod-update-and-replacement>
 

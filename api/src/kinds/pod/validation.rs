@@ -1,4 +1,4 @@
-//! The mistakes that people make in pods, in Kubernetes' words and order.
+//! Validation of pods, with Kubernetes' messages in Kubernetes' order.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     security::check_pod(spec, errors);
     placement::check_affinity(spec, errors);
     check_dns(spec, errors);
-    spec.items("readinessGates").for_each(|gate| gate.get("conditionType").judged(names::qualified_name, errors));
+    spec.items("readinessGates").for_each(|gate| gate.get("conditionType").validate_with(names::qualified_name, errors));
     check_gates(spec, errors);
     placement::check_spread(spec, errors);
     security::check_host_processes(spec, errors);
@@ -103,11 +103,11 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     placement::check_tolerations(spec, errors);
     for alias in spec.items("hostAliases") {
         check_address(&alias.get("ip"), errors);
-        alias.items("hostnames").for_each(|host| host.judged(names::dns_subdomain, errors));
+        alias.items("hostnames").for_each(|host| host.validate_with(names::dns_subdomain, errors));
     }
     spec.get("priorityClassName").named(names::dns_subdomain, errors);
     if spec.get("runtimeClassName").is_set() {
-        spec.get("runtimeClassName").judged(names::dns_subdomain, errors);
+        spec.get("runtimeClassName").validate_with(names::dns_subdomain, errors);
     }
     if spec.get("preemptionPolicy").is_set() {
         spec.get("preemptionPolicy").required_one_of(&["PreemptLowerPriority", "Never"], errors);
@@ -125,7 +125,7 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
     for claim in spec.items("resourceClaims") {
         let [name, own, template] = ["name", "resourceClaimName", "resourceClaimTemplateName"].map(|field| claim.get(field));
         if name.must_be_set(errors) {
-            if names.insert(name.text()) { name.judged(names::dns_label, errors) } else { name.duplicate(errors) }
+            if names.insert(name.text()) { name.validate_with(names::dns_label, errors) } else { name.duplicate(errors) }
         }
         let shown = json!({"Name": name.text(), "ResourceClaimName": own.value, "ResourceClaimTemplateName": template.value});
         match (own.is_set(), template.is_set()) {
@@ -139,7 +139,7 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
             _ => {}
         }
         for reference in [own, template].iter().filter(|reference| reference.is_set()) {
-            reference.judged(names::dns_subdomain, errors);
+            reference.validate_with(names::dns_subdomain, errors);
         }
     }
     names
@@ -162,7 +162,7 @@ fn check_gates(spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in spec.items("schedulingGates") {
         let name = gate.get("name").shown_at(&gate.path);
-        name.judged(names::qualified_name, errors);
+        name.validate_with(names::qualified_name, errors);
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
@@ -193,7 +193,7 @@ fn check_dns(spec: &At<'_>, errors: &mut Errors) {
     }
     for search in searches.each().filter(|search| search.text() != ".") {
         let name = json!(search.text().strip_suffix('.').unwrap_or(search.text()));
-        At { value: &name, path: search.path }.judged(names::dns_subdomain_with_underscores, errors);
+        At { value: &name, path: search.path }.validate_with(names::dns_subdomain_with_underscores, errors);
     }
     for option in options.each().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", errors);
@@ -209,7 +209,7 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
         name.forbidden(format!("may not be specified when {field} is true"), errors);
     }
     name.at_most_bytes(HOSTNAME_BYTES_MAX, errors);
-    name.judged(names::dns_subdomain, errors);
+    name.validate_with(names::dns_subdomain, errors);
 }
 
 /// A template within a workload.

@@ -1,4 +1,4 @@
-//! A pod's volumes: each has a name and one source.
+//! Validation of a pod's volumes, each of which has a name and one source.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/>
 

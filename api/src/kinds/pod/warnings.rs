@@ -1,4 +1,4 @@
-//! What is no mistake in a pod, but seldom meant: `Warning:` headers, in Kubernetes' words.
+//! `Warning:` headers, with Kubernetes' messages, for pod settings that are valid but probably unintended.
 //!
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 

@@ -1,4 +1,4 @@
-//! Kinds of the group `policy`.
+//! Kinds in the `policy` API group.
 
 mod pod_disruption_budget;
 

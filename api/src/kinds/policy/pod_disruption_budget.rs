@@ -1,4 +1,4 @@
-//! PodDisruptionBudget.
+//! The strategy for PodDisruptionBudget objects.
 
 use serde_json::{Value, json};
 
@@ -41,9 +41,9 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Min Available", "string", 0, "Pods that must be available."),
-        column("Max Unavailable", "string", 0, "Pods that may be unavailable."),
-        column("Allowed Disruptions", "integer", 0, "Pods that may be evicted now."),
+        column("Min Available", "string", 0, "Minimum number of available pods."),
+        column("Max Unavailable", "string", 0, "Maximum number of unavailable pods."),
+        column("Allowed Disruptions", "integer", 0, "Number of pods that can currently be evicted."),
         AGE,
     ],
     cells: |object, now| {

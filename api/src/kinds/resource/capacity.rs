@@ -1,4 +1,4 @@
-//! How much of a device's capacity one claim may take, where several share the device.
+//! Validation of request policies, which limit how much of a shared device's capacity one claim can consume.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#consumable-capacity>
 

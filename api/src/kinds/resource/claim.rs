@@ -1,4 +1,4 @@
-//! What a claim on devices asks for.
+//! Defaults and validation for the spec of a ResourceClaim.
 
 use std::collections::BTreeMap;
 
@@ -65,14 +65,14 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
 
 fn check_request(request: &At<'_>, errors: &mut Errors) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
-    request.get("name").judged(names::dns_label, errors);
+    request.get("name").validate_with(names::dns_label, errors);
     let (exactly, choices) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.is_set(), !choices.is_empty()) {
         (false, false) => request.required(ONE, errors),
         (true, true) => request.quote(&Value::Null, format!("{ONE}, but multiple fields are set"), errors),
         (true, false) => check_devices(&exactly, errors),
         (false, true) => each_once(&choices, CHOICES_MAX, "name", errors, |choice, errors| {
-            choice.get("name").judged(names::dns_label, errors);
+            choice.get("name").validate_with(names::dns_label, errors);
             check_devices(choice, errors);
         }),
     }
@@ -137,8 +137,8 @@ pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
             expression.at_most_bytes(EXPRESSION_BYTES_MAX, errors);
         } else {
             let compiled = Selector::new(expression.text());
-            if let Some(mistake) = compiled.mistake() {
-                mistake.tell(&expression, errors);
+            if let Some(mistake) = compiled.compile_error() {
+                mistake.report(&expression, errors);
             } else if compiled.is_too_complex() {
                 expression.forbidden("too complex, exceeds cost limit", errors);
             }

@@ -1,4 +1,4 @@
-//! The status of a claim on devices: which it got, who holds it, and what drivers say of each device.
+//! Validation of a ResourceClaim's status: the allocation, the reservations and the per-device status that drivers report.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

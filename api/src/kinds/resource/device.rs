@@ -1,4 +1,4 @@
-//! What claims, classes and slices say alike: names of attributes, taints, configurations, conditions.
+//! Validation shared by ResourceClaims, DeviceClasses and ResourceSlices: attribute names, taints, configuration and conditions.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -55,7 +55,7 @@ pub(super) fn check_pool(pool: &At<'_>, errors: &mut Errors) {
 pub(super) fn check_device_name(device: &At<'_>, errors: &mut Errors) {
     volume::sources::check_driver(&device.get("driver"), errors);
     check_pool(&device.get("pool"), errors);
-    device.get("device").judged(names::dns_label, errors);
+    device.get("device").validate_with(names::dns_label, errors);
 }
 
 /// Name of an attribute or capacity: an identifier, with the driver's domain before it or without.
@@ -89,7 +89,7 @@ pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
 
 /// What keeps claims away from a device that do not tolerate it.
 pub(super) fn check_taint(taint: &At<'_>, errors: &mut Errors) {
-    taint.get("key").judged(names::qualified_name, errors);
+    taint.get("key").validate_with(names::qualified_name, errors);
     taint.get("value").named(names::label_value, errors);
     taint.get("effect").required_one_of(EFFECTS, errors);
 }
@@ -135,7 +135,7 @@ pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
 pub(super) fn check_conditions(device: &At<'_>, errors: &mut Errors) {
     let [good, bad] = ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
     for list in [&good, &bad] {
-        each(list, CONDITIONS_MAX, errors, |condition, errors| condition.judged(names::qualified_name, errors));
+        each(list, CONDITIONS_MAX, errors, |condition, errors| condition.validate_with(names::qualified_name, errors));
     }
     let mut seen = BTreeSet::new();
     good.each().filter(|condition| !seen.insert(condition.text())).for_each(|condition| condition.duplicate(errors));

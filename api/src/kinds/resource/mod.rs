@@ -1,4 +1,4 @@
-//! Kinds of the group `resource.k8s.io`: claims on devices, their classes, and what nodes offer.
+//! Kinds in the `resource.k8s.io` API group: ResourceClaims and their templates, DeviceClasses and ResourceSlices.
 
 mod capacity;
 mod claim;
@@ -46,7 +46,7 @@ pub static RESOURCE_CLAIM: Kind = Kind {
     validate_update: |new, old, errors| {
         At::root(new).get("spec").immutable_as("resource.ResourceClaimSpec", &At::root(old).get("spec"), errors);
     },
-    columns: &[NAME, column("State", "string", 0, "Where the claim stands."), AGE],
+    columns: &[NAME, column("State", "string", 0, "Status of the claim."), AGE],
     cells: |object, now| {
         let (deleted, allocated) = (meta::is_deleting(object), !object["status"]["allocation"].is_null());
         let reserved = object["status"]["reservedFor"].as_array().is_some_and(|list| !list.is_empty());
@@ -94,8 +94,8 @@ pub static RESOURCE_SLICE: Kind = Kind {
     columns: &[
         NAME,
         column("Node", "string", 0, "Node that has the devices."),
-        column("Driver", "string", 0, "Driver that knows them."),
-        column("Pool", "string", 0, "Pool that they are in."),
+        column("Driver", "string", 0, "Driver that manages the devices."),
+        column("Pool", "string", 0, "Pool that the devices belong to."),
         AGE,
     ],
     cells: |object, now| {

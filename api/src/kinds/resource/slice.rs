@@ -1,4 +1,4 @@
-//! What a node, or a driver for many nodes, offers.
+//! Validation of ResourceSlices: the devices that a driver publishes for one node or for several.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ fn check_place(spec: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
-    device.get("name").judged(names::dns_label, errors);
+    device.get("name").validate_with(names::dns_label, errors);
     let (attributes, capacities) = (device.get("attributes"), device.get("capacity"));
     let count = attributes.len() + capacities.len();
     if count > ATTRIBUTES_MAX {

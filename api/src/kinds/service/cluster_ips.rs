@@ -1,6 +1,7 @@
-//! Whether the fields that speak of a Service's addresses fit together, and what of them an update may change.
+//! Validation of a Service's cluster IP and IP family fields: their consistency, and what an update may change.
 //!
-//! The first address and its family stay; a second may come and go.
+//! The primary IP and its family are immutable. A secondary one can be added and removed.
+//!
 //! <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
 
 use serde_json::Value;

@@ -1,7 +1,8 @@
-//! What a Service's fields about addresses mean where a client has left some out. Pure.
+//! Infers the IP family fields of a Service that a client omitted. The module is pure.
 //!
-//! In: a Service, what it was before, and the families that the cluster has networks of. Out: its families, policy and
-//! the addresses that it names itself, so that one more address is wanted for each family that has none.
+//! Given a Service, its previous state and the IP families that the cluster is configured for, sets the families, the family
+//! policy and the explicitly requested IPs. Each family that is left without an IP needs one allocated.
+//!
 //! <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
 
 use serde_json::{Map, Value, json};

@@ -1,4 +1,4 @@
-//! Addresses that a load balancer gave a service, and whom it lets through.
+//! Defaults and validation for a Service's load balancer status and source ranges.
 
 use std::net::IpAddr;
 
@@ -43,7 +43,7 @@ pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
     let newer = ranges.each().map(|range| (range.text(), range.path));
     let older = older.filter(|text| !text.trim().is_empty()).into_iter().flat_map(|text| text.split(','));
     for (range, path) in newer.chain(older.map(|range| (range, annotation.path.clone()))) {
-        if let Some(mistake) = cidr::mistake(range.trim()) {
+        if let Some(mistake) = cidr::cidr_error(range.trim()) {
             At { value: &json!(range.trim()), path }.invalid(mistake, errors);
         }
     }

@@ -1,4 +1,4 @@
-//! Service. Its addresses and node ports are given out by the API server, not here.
+//! The strategy for Service objects. Cluster IPs and node ports are allocated by the API server, not here.
 
 mod cluster_ips;
 mod families;
@@ -36,12 +36,12 @@ const ONLY_BALANCERS: &str = "may only be used when `type` is 'LoadBalancer'";
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const COLUMNS: &[Column] = &[
     NAME,
-    column("Type", "string", 0, "How the service is reached."),
+    column("Type", "string", 0, "How the service is exposed."),
     column("Cluster-IP", "string", 0, "Address within the cluster."),
     column("External-IP", "string", 0, "Addresses outside the cluster."),
-    column("Port(s)", "string", 0, "Ports, with the nodes' ports behind the colon."),
+    column("Port(s)", "string", 0, "Ports, with the node port after the colon."),
     AGE,
-    column("Selector", "string", 1, "Labels of its pods."),
+    column("Selector", "string", 1, "Label selector for the pods."),
 ];
 
 /// Service.
@@ -132,7 +132,7 @@ impl Strategy for ServiceStrategy {
         }
         check(new, Some(old), &mut errors);
         let had = items(old, "/spec/loadBalancerSourceRanges").filter_map(Value::as_str).map(str::trim);
-        cidr::forgive(&mut errors, had);
+        cidr::ratchet(&mut errors, had);
         errors
     }
 
@@ -254,7 +254,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
         timeout.invalid(format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}"), errors);
     }
     for address in spec.items("externalIPs") {
-        match cidr::mistake_of_address(address.text()) {
+        match cidr::address_error(address.text()) {
             Some(mistake) => address.quote_text(mistake, errors),
             None => check_endpoint_address(&address, errors),
         }
@@ -282,7 +282,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
         }
     }
     if balancer && spec.get("loadBalancerClass").is_set() {
-        spec.get("loadBalancerClass").judged(names::qualified_name, errors);
+        spec.get("loadBalancerClass").validate_with(names::qualified_name, errors);
     }
     spec.get("trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"], errors);
     for port in spec.items("ports") {
@@ -294,7 +294,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
             names::port_name(target.text()).into_iter().for_each(|reason| target.invalid(reason, errors));
         }
         if port.get("appProtocol").is_set() {
-            port.get("appProtocol").judged(names::qualified_name, errors);
+            port.get("appProtocol").validate_with(names::qualified_name, errors);
         }
     }
 }

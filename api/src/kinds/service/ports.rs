@@ -1,4 +1,4 @@
-//! A service's ports: what they must say, and the nodes' ports that were given out for them.
+//! Validation of a Service's ports, and handling of the node ports allocated to them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Services as tables.
+//! Table-driven tests for Services.
 #![allow(clippy::unwrap_used)]
 
 use super::*;

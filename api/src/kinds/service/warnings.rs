@@ -1,4 +1,4 @@
-//! What a service says that has no effect, or soon will have none.
+//! Warnings for Service fields that are ignored or deprecated.
 
 use serde_json::Value;
 

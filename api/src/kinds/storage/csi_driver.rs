@@ -1,4 +1,4 @@
-//! CSIDriver.
+//! The strategy for CSIDriver objects.
 
 use std::collections::BTreeSet;
 
@@ -53,11 +53,11 @@ pub static CSI_DRIVER: Kind = Kind {
     columns: &[
         NAME,
         column("AttachRequired", "boolean", 0, "Whether volumes are attached to nodes."),
-        column("PodInfoOnMount", "boolean", 0, "Whether the driver is told of the pod."),
-        column("StorageCapacity", "boolean", 0, "Whether the scheduler looks at capacities."),
-        column("TokenRequests", "string", 0, "Audiences of the tokens that it is given."),
-        column("RequiresRepublish", "boolean", 0, "Whether mounts are renewed again and again."),
-        column("Modes", "string", 0, "What kinds of volumes it makes."),
+        column("PodInfoOnMount", "boolean", 0, "Whether the driver receives pod information on mount."),
+        column("StorageCapacity", "boolean", 0, "Whether the scheduler considers storage capacity."),
+        column("TokenRequests", "string", 0, "Audiences of the tokens that the driver receives."),
+        column("RequiresRepublish", "boolean", 0, "Whether volumes are republished periodically."),
+        column("Modes", "string", 0, "Supported volume lifecycle modes."),
         AGE,
     ],
     cells: |object, now| {

@@ -1,4 +1,4 @@
-//! CSINode.
+//! The strategy for CSINode objects.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ pub static CSI_NODE: Kind = Kind {
             }
         }
     },
-    columns: &[NAME, column("Drivers", "integer", 0, "Drivers that run on the node."), AGE],
+    columns: &[NAME, column("Drivers", "integer", 0, "Number of drivers on the node."), AGE],
     cells: |object, now| vec![name(object), json!(items(object, "/spec/drivers").count()), age(object, now)],
     ..Kind::NEW
 };

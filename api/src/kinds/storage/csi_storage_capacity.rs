@@ -1,4 +1,4 @@
-//! CSIStorageCapacity.
+//! The strategy for CSIStorageCapacity objects.
 
 use serde_json::json;
 

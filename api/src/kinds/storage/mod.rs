@@ -1,4 +1,4 @@
-//! Kinds of the group `storage.k8s.io`.
+//! Kinds in the `storage.k8s.io` API group.
 
 mod csi_driver;
 mod csi_node;

@@ -1,4 +1,4 @@
-//! StorageClass.
+//! The strategy for StorageClass objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,10 +47,10 @@ pub static STORAGE_CLASS: Kind = Kind {
     },
     columns: &[
         NAME,
-        column("Provisioner", "string", 0, "Who makes the volumes."),
-        column("ReclaimPolicy", "string", 0, "What becomes of a volume when its claim goes."),
+        column("Provisioner", "string", 0, "Provisioner that creates the volumes."),
+        column("ReclaimPolicy", "string", 0, "What happens to a volume when its claim is deleted."),
         column("VolumeBindingMode", "string", 0, "When claims are bound."),
-        column("AllowVolumeExpansion", "string", 0, "Whether volumes may grow."),
+        column("AllowVolumeExpansion", "string", 0, "Whether volumes can be expanded."),
         AGE,
     ],
     cells: |object, now| {

@@ -1,4 +1,4 @@
-//! VolumeAttachment.
+//! The strategy for VolumeAttachment objects.
 
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         sources::check_driver(&spec.get("attacher"), errors);
-        spec.get("nodeName").judged(names::dns_subdomain, errors);
+        spec.get("nodeName").validate_with(names::dns_subdomain, errors);
         let source = spec.get("source");
         let (volume, inline) = (source.get("persistentVolumeName"), source.get("inlineVolumeSpec"));
         match (volume.is_set(), inline.is_set()) {
@@ -38,7 +38,7 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
                 if volume.is_empty() {
                     volume.required("must specify non empty persistentVolumeName", errors);
                 }
-                volume.judged(names::dns_subdomain, errors);
+                volume.validate_with(names::dns_subdomain, errors);
             }
             (false, true) => check_inline(&inline, errors),
         }

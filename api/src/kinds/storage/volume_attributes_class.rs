@@ -1,4 +1,4 @@
-//! VolumeAttributesClass.
+//! The strategy for VolumeAttributesClass objects.
 
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ pub static VOLUME_ATTRIBUTES_CLASS: Kind = Kind {
         }
         check(new, errors);
     },
-    columns: &[NAME, column("DriverName", "string", 0, "Driver that knows the attributes."), AGE],
+    columns: &[NAME, column("DriverName", "string", 0, "CSI driver that the attributes apply to."), AGE],
     cells: |object, now| vec![name(object), json!(text(object, "/driverName")), age(object, now)],
     ..Kind::NEW
 };

@@ -1,4 +1,4 @@
-//! What a claim asks for; templates of claims ask for the same.
+//! Validation of a PersistentVolumeClaim spec, which claim templates also use.
 
 use serde_json::json;
 

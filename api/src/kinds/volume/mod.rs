@@ -1,6 +1,6 @@
-//! Where the bytes of volumes lie: what pods, claims and persistent volumes say of it alike.
+//! Volume validation shared by pods, PersistentVolumeClaims and PersistentVolumes.
 //!
-//! In: a part of an object and where it stands. Out: what is wrong with it, in Kubernetes' words and order.
+//! Each function takes part of an object with its field path and reports errors with Kubernetes' messages in Kubernetes' order.
 
 pub mod claim;
 pub mod paths;

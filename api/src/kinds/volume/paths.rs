@@ -1,4 +1,4 @@
-//! Paths that stay where they begin, and modes of files.
+//! Validation of paths that must not escape their base directory, and of file modes.
 
 use crate::kinds::{check::At, kind::Errors};
 

@@ -1,4 +1,4 @@
-//! Sources of volumes: what each must name. Pods and persistent volumes have most of them in common.
+//! Validation of volume sources and their required fields. Pods and PersistentVolumes share most source types.
 
 use std::sync::LazyLock;
 

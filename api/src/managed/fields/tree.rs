@@ -1,4 +1,4 @@
-//! The algebra of sets, on their trees.
+//! Set operations on the tree representation of field sets.
 
 use serde_json::{Map, Value};
 

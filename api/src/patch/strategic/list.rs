@@ -1,14 +1,14 @@
-//! Lists that merge: items found by their key, directives, and the order of the result.
+//! List merging for strategic merge patch: matching items by merge key, directives, and the order of the result.
 //!
-//! Order: items that the patch names stand as the patch (or `$setElementOrder`) has them, the
-//! others as the server has them, and the two are interleaved by the server's order.
+//! Items that the patch names are in the order of the patch (or of `$setElementOrder`), and the other items are in the server's
+//! order. The two sequences are interleaved according to the server's order.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
 use super::{
-    DIRECTIVE, Member, Merged, Refusal, SET_ELEMENT_ORDER, Schema, Work, go, merge_map, unknown_directive, without_directives,
+    DIRECTIVE, Member, MergeError, Merged, SET_ELEMENT_ORDER, Schema, Work, go, merge_map, unknown_directive, without_directives,
 };
 
 /// Merges the lists whose order `$setElementOrder/NAME` gives, and takes both out of the patch.
@@ -20,7 +20,7 @@ pub(super) fn merge_ordered_lists(
 ) -> Merged<()> {
     let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
     for directive in directives {
-        let malformed = || Refusal::Malformed("invalid patch format of setElementOrder list");
+        let malformed = || MergeError::Malformed("invalid patch format of setElementOrder list");
         let order = match patch.remove(&directive) {
             Some(Value::Array(order)) => order,
             other => return Err(not_a_list(&other.unwrap_or_default())),
@@ -67,7 +67,7 @@ pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, 
     }
     let key = member.merge_key();
     if key.is_empty() {
-        return Err(Refusal::Other("cannot merge lists without merge key for struct".to_owned()));
+        return Err(MergeError::Other("cannot merge lists without merge key for struct".to_owned()));
     }
     let (server, patch) = apply_directives(server, patch, key)?;
     let merged = merge_items(server.clone(), patch.clone(), key, member.items(), work)?;
@@ -96,7 +96,7 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
             }
             Some(Value::String(directive)) if directive == "replace" => replace = true,
             Some(Value::String(directive)) if directive == "merge" => {
-                return Err(Refusal::Other("merging lists cannot yet be specified in the patch".to_owned()));
+                return Err(MergeError::Other("merging lists cannot yet be specified in the patch".to_owned()));
             }
             Some(directive) => return Err(unknown_directive(directive, members)),
         }
@@ -121,7 +121,7 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
             continue;
         }
         let (Value::Object(original), Value::Object(item)) = (std::mem::take(&mut server[place]), item) else {
-            return Err(Refusal::Other(format!("value for key {place} is not a map")));
+            return Err(MergeError::Other(format!("value for key {place} is not a map")));
         };
         server[place] = Value::Object(merge_map(original, item, schema, work)?);
     }
@@ -191,7 +191,7 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
         }
         if !found {
             let list = |items: &[Value]| go::print(&Value::Array(items.to_vec()));
-            return Err(Refusal::Other(format!(
+            return Err(MergeError::Other(format!(
                 "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
                 list(patch),
                 list(order)
@@ -205,14 +205,14 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
 fn same_type(server: &[Value], patch: &[Value]) -> Merged<bool> {
     let mut items = server.iter().chain(patch);
     let Some(first) = items.next() else {
-        return Err(Refusal::Other("no elements in any of the given slices".to_owned()));
+        return Err(MergeError::Other("no elements in any of the given slices".to_owned()));
     };
     if first.is_array() {
-        return Err(Refusal::Unsupported);
+        return Err(MergeError::Unsupported);
     }
     if first.is_null() || items.any(|item| std::mem::discriminant(item) != std::mem::discriminant(first)) {
         let lists = Value::Array(vec![server.to_vec().into(), patch.to_vec().into()]);
-        return Err(Refusal::Other(format!("list element types are not identical: {}", go::print(&lists))));
+        return Err(MergeError::Other(format!("list element types are not identical: {}", go::print(&lists))));
     }
     Ok(first.is_object())
 }
@@ -224,18 +224,18 @@ fn distinct(items: Vec<Value>) -> Vec<Value> {
 
 fn members(item: &Value) -> Merged<&Map<String, Value>> {
     item.as_object()
-        .ok_or_else(|| Refusal::Other(format!("expected a map[string]interface {{}}, but received a {}", received(item))))
+        .ok_or_else(|| MergeError::Other(format!("expected a map[string]interface {{}}, but received a {}", received(item))))
 }
 
 fn key_of<'a>(members: &'a Map<String, Value>, key: &str) -> Merged<&'a Value> {
     members.get(key).ok_or_else(|| {
         let map = go::print(&Value::Object(members.clone()));
-        Refusal::Other(format!("map: {map} does not contain declared merge key: {key}"))
+        MergeError::Other(format!("map: {map} does not contain declared merge key: {key}"))
     })
 }
 
-fn not_a_list(value: &Value) -> Refusal {
-    Refusal::Other(format!("expected a []interface {{}}, but received a {}", received(value)))
+fn not_a_list(value: &Value) -> MergeError {
+    MergeError::Other(format!("expected a []interface {{}}, but received a {}", received(value)))
 }
 
 /// The type of a value, printed as one that has none too.

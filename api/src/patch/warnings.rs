@@ -1,4 +1,4 @@
-//! What is wrong with a patch itself, though it can be read.
+//! Warnings about a patch that parses but has unknown or duplicate fields.
 
 use serde_json::Value;
 

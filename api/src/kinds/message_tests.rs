@@ -1,4 +1,4 @@
-//! Mistakes that people make, and what a kube-apiserver 1.36 says of them.
+//! Tests that common validation errors have the same messages as in kube-apiserver 1.36.
 #![allow(clippy::unwrap_used)]
 use serde_json::{Value, json};
 

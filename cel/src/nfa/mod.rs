@@ -1,9 +1,11 @@
-//! A matcher that looks at letters, for expressions that are too large for the engine that looks at bytes.
+//! An NFA matcher over code points, for regular expressions that are too large for the byte-based engine.
 //!
-//! That engine has a step for every way in which a letter's bytes may go on: of `\p{L}{0,62}` it makes some ten thousand, which takes
-//! it seconds. Here they are sixty-two. In: an expression as it is written for the engine, which has found nothing wrong with its
-//! syntax. Out: whether and where it matches, the leftmost match first, as RE2 does it. The time of a search is bounded by the text's
-//! length times the number of steps.
+//! That engine has a state for every possible continuation of a code point's bytes: it compiles `\p{L}{0,62}` to about ten
+//! thousand states, which takes seconds. This matcher needs 62.
+//!
+//! The input is an expression in the byte-based engine's syntax, which that engine has already found to be valid. A search
+//! returns whether and where it matches, leftmost-first as in RE2. Search time is bounded by the length of the text times the
+//! number of states.
 
 mod parse;
 
@@ -73,22 +75,22 @@ enum Step {
 
 /// An expression, ready to search.
 #[derive(Clone, Debug)]
-pub struct Letters {
+pub struct Nfa {
     classes: Vec<Class>,
     steps: Vec<Step>,
 }
 
-impl Letters {
+impl Nfa {
     /// Reads an expression.
     ///
     /// # Errors
     /// It repeats more than RE2 lets it, in Go's words.
     pub fn compile(expression: &str) -> Result<Self, String> {
         let (node, classes) = parse::parse(expression)?;
-        let mut letters = Self { classes, steps: Vec::new() };
-        letters.add(&node)?;
-        letters.steps.push(Step::Done);
-        Ok(letters)
+        let mut nfa = Self { classes, steps: Vec::new() };
+        nfa.add(&node)?;
+        nfa.steps.push(Step::Done);
+        Ok(nfa)
     }
 
     /// How many steps there are.
@@ -303,21 +305,21 @@ mod tests {
             "(ab){0}c",
             "a{2,}",
         ] {
-            let (letters, bytes) = (Letters::compile(expression).unwrap(), Regex::new(expression).unwrap());
+            let (nfa, bytes) = (Nfa::compile(expression).unwrap(), Regex::new(expression).unwrap());
             for text in texts {
                 let expected = bytes.find(text).map(|found| (found.start(), found.end()));
-                assert_eq!(letters.find(text, 0), expected, "{expression} in {text:?}");
-                assert_eq!(letters.is_match(text), expected.is_some(), "{expression} in {text:?}");
+                assert_eq!(nfa.find(text, 0), expected, "{expression} in {text:?}");
+                assert_eq!(nfa.is_match(text), expected.is_some(), "{expression} in {text:?}");
                 let each: Vec<&str> = bytes.find_iter(text).map(|found| found.as_str()).collect();
-                assert_eq!(letters.find_each(text).collect::<Vec<_>>(), each, "{expression} in {text:?}");
+                assert_eq!(nfa.find_each(text).collect::<Vec<_>>(), each, "{expression} in {text:?}");
             }
         }
     }
 
     #[test]
     fn repetitions_within_repetitions_are_bounded() {
-        assert!(Letters::compile("(a{10}){100}").is_ok());
-        assert_eq!(Letters::compile("(a{10}b){101}").unwrap_err(), "invalid repeat count: `{101}`");
-        assert!(Letters::compile("((a{10}){10}){11}").is_err());
+        assert!(Nfa::compile("(a{10}){100}").is_ok());
+        assert_eq!(Nfa::compile("(a{10}b){101}").unwrap_err(), "invalid repeat count: `{101}`");
+        assert!(Nfa::compile("((a{10}){10}){11}").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! From the text of an expression to its parts. Its syntax is sound, and its letters are escaped where they could mean something.
+//! Parses a regular expression into a tree. The input has valid syntax, and literal metacharacters in it are escaped.
 
 use regex::Regex;
 

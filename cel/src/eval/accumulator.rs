@@ -1,4 +1,4 @@
-//! What a loop makes of the values of its body, one after the other.
+//! The accumulator of a comprehension, which folds the values of the loop body into the result.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// What a loop has so far.
-pub(super) struct Gathered {
+pub(super) struct Accumulator {
     kind: LoopKind,
     error: Option<EvalError>,
     found: usize,
@@ -20,7 +20,7 @@ pub(super) struct Gathered {
     map: BTreeMap<Key, Value>,
 }
 
-impl Gathered {
+impl Accumulator {
     pub(super) fn new(kind: LoopKind) -> Self {
         Self { kind, error: None, found: 0, list: Vec::new(), sorted: Vec::new(), map: BTreeMap::new() }
     }

@@ -1,7 +1,7 @@
-//! Which types fit one another, and what a function's value is of.
+//! Type assignability and overload resolution.
 //!
-//! In: types of arguments. Out: whether a signature takes them, and the type that follows. Parameters of signatures, and what an
-//! expression leaves open, take whatever comes first.
+//! Given argument types, determines whether a signature accepts them and what the result type is. Type parameters of signatures,
+//! and types that an expression leaves open, bind to the first type that they meet.
 
 use crate::{
     signatures::{self, Signature},

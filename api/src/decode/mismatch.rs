@@ -1,4 +1,4 @@
-//! What a value of a wrong type is called: Kubernetes has two decoders, and people search for their words.
+//! Type mismatch messages. Kubernetes has two decoders with different messages, and users search for both.
 
 use serde_json::Value;
 

@@ -1,4 +1,5 @@
-//! What every object of a built-in type has, because Kubernetes' types hold it by value: nobody has written it, so nobody owns it.
+//! Implicit fields, which every object of a built-in type has because Kubernetes' Go types hold them by value. No manager set
+//! them, so no manager owns them.
 
 use std::{
     collections::HashMap,
@@ -15,7 +16,7 @@ use crate::{
 
 /// What an object of a type has before anybody has written anything.
 #[derive(Debug, Default)]
-pub struct Always {
+pub struct ImplicitFields {
     /// Structures, lists and maps whose parts are owned one by one.
     containers: FieldSet,
     /// JSON pointers of what is owned as a whole: it is nobody's as long as it says nothing. Where that is null, an empty
@@ -24,9 +25,9 @@ pub struct Always {
 }
 
 /// Those of the built-in types that were written so far, by their names.
-static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<Always>>>> = LazyLock::new(RwLock::default);
+static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> = LazyLock::new(RwLock::default);
 
-impl Always {
+impl ImplicitFields {
     /// Of a built-in type.
     #[must_use]
     pub fn of(type_: &'static Type) -> Arc<Self> {
@@ -34,11 +35,11 @@ impl Always {
         if let Some(known) = KNOWN.read().unwrap_or_else(PoisonError::into_inner).get(type_.name) {
             return Arc::clone(known);
         }
-        let mut always = Self::default();
-        always.add(type_, &mut Vec::new());
-        let always = Arc::new(always);
-        KNOWN.write().unwrap_or_else(PoisonError::into_inner).insert(type_.name, Arc::clone(&always));
-        always
+        let mut implicit = Self::default();
+        implicit.add(type_, &mut Vec::new());
+        let implicit = Arc::new(implicit);
+        KNOWN.write().unwrap_or_else(PoisonError::into_inner).insert(type_.name, Arc::clone(&implicit));
+        implicit
     }
 
     /// Structures by value hold no others of their own kind: this ends.
@@ -67,7 +68,7 @@ impl Always {
     pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
         for (pointer, set, is_null) in &self.values {
-            if new.at(pointer).is_some_and(|value| if *is_null { value.is_null() } else { says_nothing(value) }) {
+            if new.at(pointer).is_some_and(|value| if *is_null { value.is_null() } else { is_empty_value(value) }) {
                 added = added.difference(set);
             }
         }
@@ -85,7 +86,7 @@ fn is_whole(field: &Field) -> bool {
     }
 }
 
-fn says_nothing(value: &Value) -> bool {
+fn is_empty_value(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,

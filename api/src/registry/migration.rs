@@ -1,8 +1,8 @@
-//! Values of the store that a kube-apiserver has written, as this server writes them.
+//! Converts values that a kube-apiserver wrote to the store into the form that this server writes.
 //!
-//! An object lies in the store as it was written last: in protobuf, in the version that was stored then, without what has
-//! got a default since. v1.36 itself stores definitions of custom resources and policies that change objects in beta
-//! versions. It converts and completes whatever it reads, and so must whoever takes its place.
+//! An object stays in the store as it was last written: as protobuf, in the storage version of that time, and without defaults
+//! that were added later. Even v1.36 stores CRDs and mutating admission policies in beta versions. kube-apiserver converts and
+//! defaults everything that it reads, so a server that replaces it must do the same.
 
 use bytes::Bytes;
 use serde_json::{Value, json};

@@ -1,0 +1,44 @@
+//! Compilation of CEL expressions, with kube-apiserver's error messages.
+
+use kontiki_cel::{Environment, Program, Type};
+
+use crate::{
+    field::{ErrorType, FieldError},
+    kinds::{check::At, kind::Errors},
+};
+
+/// An error from compiling an expression.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CompileError {
+    message: String,
+    /// kube-apiserver reports errors that it finds only when instantiating the program as internal errors.
+    is_internal: bool,
+}
+
+impl CompileError {
+    /// Adds this error to the field errors of the object that contains the expression.
+    pub fn report(&self, expression: &At<'_>, errors: &mut Errors) {
+        if self.is_internal {
+            let (type_, field) = (ErrorType::Internal, expression.path.to_string());
+            errors.push(FieldError { type_, field, value: String::new(), detail: self.message.clone() });
+        } else {
+            expression.invalid(&self.message, errors);
+        }
+    }
+}
+
+/// Compiles an expression whose result type `check_type` accepts.
+pub fn compile(
+    source: &str,
+    environment: &Environment,
+    check_type: impl Fn(&Type) -> Result<(), String>,
+) -> Result<Program, CompileError> {
+    let invalid = |message: String| CompileError { message, is_internal: false };
+    let program = Program::compile(source, environment).map_err(|issues| invalid(format!("compilation failed: {issues}")))?;
+    check_type(program.type_()).map_err(invalid)?;
+    match program.instantiate() {
+        Ok(()) => Ok(program),
+        Err(why) => Err(CompileError { message: format!("program instantiation failed: {why}"), is_internal: true }),
+    }
+}
