@@ -1,4 +1,5 @@
-//! What pods may ask for: what the node has, less what is kept for the system and what must always be left. Pure.
+//! Node allocatable: the node's capacity minus the reserved resources and the hard eviction thresholds. Pure.
+//!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/reserve-compute-resources/>
 
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ pub fn allocatable(capacity: &Capacity, reserved: &[Reserved], hard: &Thresholds
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::eviction::thresholds::Least;
+    use crate::eviction::thresholds::ThresholdValue;
 
     #[test]
     fn pods_get_what_nobody_else_needs() {
@@ -83,7 +84,7 @@ mod tests {
         assert!(reserved.add("cpu", "-1").is_err() && reserved.add("pid", "1").is_err());
         assert_eq!(reserved.describe(), [("cpu", "1500m".to_owned()), ("memory", "1024".to_owned())].into());
         let capacity = Capacity { cpu_millis: 2000, memory_bytes: 4096, pods: 10, ephemeral_storage_bytes: 1000 };
-        let hard = [(Signal::Memory, Least::Amount(1000)), (Signal::NodeFs, Least::Part(100_000))].into();
+        let hard = [(Signal::Memory, ThresholdValue::Amount(1000)), (Signal::NodeFs, ThresholdValue::Part(100_000))].into();
         let left = Capacity { cpu_millis: 500, memory_bytes: 2072, pods: 10, ephemeral_storage_bytes: 900 };
         assert_eq!(allocatable(&capacity, &[reserved, Reserved::default()], &hard), left);
         assert_eq!(allocatable(&capacity, &[reserved; 2], &hard).cpu_millis, 0);

@@ -1,4 +1,4 @@
-//! AppArmor: whether this machine has it, and the profiles that its owner has loaded.
+//! Detects whether AppArmor is enabled on this machine and which profiles are loaded.
 //!
 //! <https://kubernetes.io/docs/tutorials/security/apparmor/>
 
@@ -13,7 +13,7 @@ pub fn is_enabled() -> bool {
 }
 
 /// Looks for a profile; one that cannot be looked for is found out by whoever needs it.
-pub fn look_for(profile: &str) -> anyhow::Result<()> {
+pub fn ensure_loaded(profile: &str) -> anyhow::Result<()> {
     match fs::read_to_string(PROFILES) {
         Ok(loaded) if !is_loaded(&loaded, profile) => anyhow::bail!("apparmor profile not found {profile}"),
         _ => Ok(()),

@@ -1,33 +1,34 @@
-//! What a `KubeletConfiguration` file sets. Pure.
+//! Parses and validates a `KubeletConfiguration` file. Pure.
 //!
-//! In: the file's text, in Kubernetes' own format. Out: typed values, Kubernetes' defaults where the file says nothing. A
-//! field that this kubelet does not obey is refused by its name, unless it says what is true anyway ([`settled`]): a setting
-//! silently without effect is worse than none. Values that make no sense are told together.
+//! Omitted fields get Kubernetes' defaults. A field that this kubelet does not implement is rejected by name, unless its value
+//! matches the kubelet's fixed behaviour ([`fixed_fields`]), so that no setting is silently ignored. All validation errors are
+//! reported together.
+//!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1/>
 
+mod fixed_fields;
 mod gates;
 mod images;
 mod managers;
-mod settled;
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
 use kontiki_api::quantity::Quantity;
 use serde::{Deserialize, Serialize};
 
-pub use self::settled::{span, told};
+pub use self::fixed_fields::{span, told};
 use crate::{
     allocatable::Reserved,
+    cpu_manager,
     eviction::{
         self,
-        thresholds::{self, Least, Signal, Thresholds},
+        thresholds::{self, Signal, ThresholdValue, Thresholds},
     },
-    images::{PULLS_AT_ONCE, collect, verification::Verification},
+    images::{PULLS_AT_ONCE, gc, verification::Verification},
     log_rotation::Policy,
-    placement::{Rules, machine::Amounts},
     pods::back_off,
-    processors,
     shutdown::Period,
+    topology_manager::{Rules, numa::Amounts},
 };
 
 /// Version and kind that a file may say it has.
@@ -53,7 +54,7 @@ pub struct Configuration {
     /// Processes that a pod may have.
     pub pod_pids_max: Option<i64>,
     /// Who has processors for himself.
-    pub processors: processors::Policy,
+    pub cpu_policy: cpu_manager::Policy,
     /// How near to each other lies what a container has.
     pub placement: Rules,
     /// Memory of each node that pods do not get; none where theirs comes from anywhere.
@@ -69,7 +70,7 @@ pub struct Configuration {
     /// When pods must go for the node's sake.
     pub eviction: eviction::Policy,
     /// When unused images must go.
-    pub images: collect::Policy,
+    pub images: gc::Policy,
     /// Images that are fetched at once.
     pub pulls_max: usize,
     /// Of which images a pod has to show that it may pull them.
@@ -101,7 +102,7 @@ impl Default for Configuration {
             static_pods: None,
             pods_max: 110,
             pod_pids_max: None,
-            processors: processors::Policy::default(),
+            cpu_policy: cpu_manager::Policy::default(),
             placement: Rules::default(),
             memory_of_nodes: None,
             limited_swap: false,
@@ -115,7 +116,7 @@ impl Default for Configuration {
                 grace_max: Duration::ZERO,
                 transition: Duration::from_secs(300),
             },
-            images: collect::Policy { high: 85, low: 80, age_min: Duration::from_secs(120), age_max: None },
+            images: gc::Policy { high: 85, low: 80, age_min: Duration::from_secs(120), age_max: None },
             pulls_max: PULLS_AT_ONCE,
             verification: Verification::default(),
             restart_wait_max: back_off::LONGEST,
@@ -133,7 +134,7 @@ impl Default for Configuration {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// It is no such file at all.
-    #[error("this is no KubeletConfiguration that is understood here")]
+    #[error("cannot parse the KubeletConfiguration")]
     Format(#[source] serde_norway::Error),
     /// Values make no sense.
     #[error("{}", .0.join("; "))]
@@ -236,18 +237,18 @@ struct ByPriority {
 
 /// Mistakes, collected while values are read.
 #[derive(Default)]
-struct Mistakes(Vec<String>);
+struct ValidationErrors(Vec<String>);
 
-impl Mistakes {
+impl ValidationErrors {
     fn add(&mut self, field: &str, value: impl std::fmt::Debug, why: &str) {
         self.0.push(format!("{field} {value:?}: {why}"));
     }
 
     /// A span as Go writes it, such as `1m30s`.
     fn duration(&mut self, field: &str, text: &str) -> Option<Duration> {
-        let parsed = settled::span(text);
+        let parsed = fixed_fields::span(text);
         if parsed.is_none() {
-            self.add(field, text, "a duration is a number with a unit, such as 30s");
+            self.add(field, text, "must be a duration with a unit, such as 30s");
         }
         parsed
     }
@@ -263,20 +264,20 @@ impl Configuration {
     pub fn parse(text: &str) -> Result<Self, Error> {
         // To YAML an empty document is null.
         let file: Option<File> = serde_norway::from_str(text).map_err(Error::Format)?;
-        let mut mistakes = Mistakes::default();
+        let mut mistakes = ValidationErrors::default();
         let read = Self::default().with(file.unwrap_or_default(), &mut mistakes);
         let said: Option<serde_norway::Mapping> = serde_norway::from_str(text).map_err(Error::Format)?;
         let obeyed = serde_norway::to_value(File::default()).map_err(Error::Format)?;
         if let (Some(said), Some(obeyed)) = (said, obeyed.as_mapping()) {
-            mistakes.0.extend(settled::in_vain(&said, obeyed));
+            mistakes.0.extend(fixed_fields::in_vain(&said, obeyed));
         }
         if mistakes.0.is_empty() { Ok(read) } else { Err(Error::Values(mistakes.0)) }
     }
 
-    fn with(mut self, file: File, mistakes: &mut Mistakes) -> Self {
+    fn with(mut self, file: File, mistakes: &mut ValidationErrors) -> Self {
         for (field, said, known) in [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)] {
             if let Some(said) = said.as_ref().filter(|said| *said != known) {
-                mistakes.add(field, said, &format!("only {known} is known"));
+                mistakes.add(field, said, &format!("only {known} is supported"));
             }
         }
         if let Some(size) = &file.container_log_max_size {
@@ -344,7 +345,7 @@ impl Configuration {
         self
     }
 
-    fn read_eviction(&mut self, file: &File, mistakes: &mut Mistakes) {
+    fn read_eviction(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         // As Kubernetes has it, the thresholds of a file are all there are, unless it wants the defaults beside them.
         if let Some(hard) = &file.eviction_hard {
             let before = if file.merge_default_eviction_settings { default_thresholds() } else { Thresholds::new() };
@@ -367,7 +368,12 @@ fn default_thresholds() -> Thresholds {
 }
 
 /// Reads amounts by signal on top of others.
-fn read_thresholds(field: &str, texts: &BTreeMap<String, String>, mut wanted: Thresholds, mistakes: &mut Mistakes) -> Thresholds {
+fn read_thresholds(
+    field: &str,
+    texts: &BTreeMap<String, String>,
+    mut wanted: Thresholds,
+    mistakes: &mut ValidationErrors,
+) -> Thresholds {
     for (name, text) in texts {
         match thresholds::parse(name, text) {
             Ok((signal, Some(least))) => drop(wanted.insert(signal, least)),
@@ -378,7 +384,7 @@ fn read_thresholds(field: &str, texts: &BTreeMap<String, String>, mut wanted: Th
     wanted
 }
 
-fn reserved(field: &str, texts: &BTreeMap<String, String>, mistakes: &mut Mistakes) -> Reserved {
+fn reserved(field: &str, texts: &BTreeMap<String, String>, mistakes: &mut ValidationErrors) -> Reserved {
     let mut reserved = Reserved::default();
     for (resource, text) in texts {
         if let Err(why) = reserved.add(resource, text) {
@@ -388,7 +394,7 @@ fn reserved(field: &str, texts: &BTreeMap<String, String>, mistakes: &mut Mistak
     reserved
 }
 
-fn soft_thresholds(file: &File, mistakes: &mut Mistakes) -> BTreeMap<Signal, (Least, Duration)> {
+fn soft_thresholds(file: &File, mistakes: &mut ValidationErrors) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
     let mut soft = BTreeMap::new();
     for (signal, least) in read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), mistakes) {
         let name = signal.name();
@@ -399,14 +405,14 @@ fn soft_thresholds(file: &File, mistakes: &mut Mistakes) -> BTreeMap<Signal, (Le
             }
             None => {
                 let written = file.eviction_soft.get(name).map_or("", String::as_str);
-                mistakes.add(&format!("evictionSoft[{name}]"), written, "evictionSoftGracePeriod must have this signal too");
+                mistakes.add(&format!("evictionSoft[{name}]"), written, "evictionSoftGracePeriod must also specify this signal");
             }
         }
     }
     soft
 }
 
-fn shutdown(file: &File, mistakes: &mut Mistakes) -> Vec<Period> {
+fn shutdown(file: &File, mistakes: &mut ValidationErrors) -> Vec<Period> {
     let mut duration =
         |field, text: &Option<String>| text.as_ref().and_then(|text| mistakes.duration(field, text)).unwrap_or_default();
     let all = duration("shutdownGracePeriod", &file.shutdown_grace_period);

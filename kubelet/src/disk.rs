@@ -1,4 +1,4 @@
-//! What is left of a file system, what lies in a folder, and files that are written whole or not at all.
+//! File system helpers: free space, directory size, and atomic file replacement.
 
 use std::{
     fs::{self, File},

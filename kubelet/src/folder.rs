@@ -1,7 +1,7 @@
-//! The kubelet's own folder, where others expect it.
+//! Bind-mounts the kubelet's root directory at its conventional path.
 //!
-//! Manifests of storage drivers and many other DaemonSets name `/var/lib/kubelet`. The kubelet's files lie with the node's
-//! others; they are shown there as well, and that is the path by which the kubelet calls them.
+//! Manifests of CSI drivers and many other DaemonSets refer to `/var/lib/kubelet`. The kubelet's files are stored with the node's
+//! other data and are also mounted there, and the kubelet uses that path for them.
 
 use std::{
     fs, io,
@@ -21,7 +21,10 @@ pub fn show(folder: &Path) -> PathBuf {
     match bind(folder, Path::new(PLACE)) {
         Ok(()) => PLACE.into(),
         Err(error) => {
-            tracing::warn!(%error, folder = %folder.display(), "{PLACE} does not show the kubelet's folder: storage drivers must be told");
+            tracing::warn!(
+                %error, directory = %folder.display(),
+                "cannot mount the kubelet's directory at {PLACE}; configure CSI drivers with its real path"
+            );
             folder.to_owned()
         }
     }
@@ -34,7 +37,7 @@ fn bind(folder: &Path, place: &Path) -> io::Result<()> {
     let nothing = None::<&str>;
     if identity(folder)? != identity(place)? {
         if fs::read_dir(place)?.next().is_some() {
-            return Err(io::Error::other("somebody else's files are there"));
+            return Err(io::Error::other("the mount point is not empty"));
         }
         mount(Some(folder), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
         // What is mounted there is not to be seen a second time where the folder lies. Only now: drivers that run share these
@@ -76,7 +79,7 @@ mod tests {
             nix::mount::umount(&driver.join("volume")).unwrap();
             nix::mount::umount(&driver).unwrap();
             let taken = bind(&root.path().join("other"), &place).unwrap_err();
-            assert_eq!(taken.to_string(), "somebody else's files are there");
+            assert_eq!(taken.to_string(), "the mount point is not empty");
             nix::mount::umount(&place).unwrap();
         });
         tried.join().unwrap();

@@ -1,6 +1,6 @@
-//! What the node says of itself, for whoever must know: the node's status, and admission of pods.
+//! The node's health, shared with the node status reporter and pod admission.
 //!
-//! One writer each: the eviction manager for pressure, the shutdown for its flag. Cheap to clone.
+//! Each part has one writer: the eviction manager for pressure, the shutdown manager for its flag. Cheap to clone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

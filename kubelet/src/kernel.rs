@@ -1,7 +1,8 @@
-//! Settings of the kernel that pods count on, whatever the machine began with.
+//! Sets the kernel parameters that pods rely on, regardless of the machine's defaults.
 //!
-//! In: whether they may be changed (`protectKernelDefaults`). Out: the files below `/proc/sys`, or what is wrong with them.
-//! A machine that others use too, such as the host of a local cluster, keeps its own.
+//! Writes the files below `/proc/sys`, or with `protectKernelDefaults` reports those that differ. A shared machine, such as the
+//! host of a local cluster, keeps its own settings.
+//!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1/>
 
 use std::{fs, path::Path};
@@ -39,7 +40,7 @@ fn apply(folder: &Path, is_protected: bool) -> Result<(), String> {
         if is_protected {
             wrong.push(format!("invalid kernel flag: {name}, expected value: {wanted}, actual value: {found}"));
         } else if let Err(error) = fs::write(&file, wanted) {
-            tracing::warn!(name, wanted, found, %error, "a setting of the kernel stays as it is");
+            tracing::warn!(name, expected = wanted, actual = found, %error, "cannot set a kernel parameter");
         }
     }
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join(", ")) }

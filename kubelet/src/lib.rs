@@ -1,16 +1,17 @@
-//! The node: what makes pods run.
+//! The kubelet: runs the pods that are bound to this node.
 //!
-//! In: the pods that are bound to this node. Out: running containers and their exact status, logs and sessions
-//! for those who ask on the kubelet's port. What to do is decided by pure functions ([`pods::plan`],
-//! [`pods::status`]); what acts is thin.
-//! Invariant: a status says only what has happened; stopping the kubelet stops no container.
+//! It runs their containers, reports their status, and serves logs and streaming sessions on the kubelet's port. Decisions are
+//! made by pure functions ([`pods::plan`], [`pods::status`]); the code that executes them is thin.
+//! Invariant: a status reports only what has happened, and stopping the kubelet stops no container.
 
 mod allocatable;
 mod apparmor;
 pub mod cgroups;
 pub mod configuration;
+mod cpu_manager;
 pub mod csi;
 pub mod device_plugins;
+mod dir_size;
 mod disk;
 pub mod dynamic_resources;
 pub mod eviction;
@@ -18,25 +19,23 @@ pub mod folder;
 pub mod health;
 pub mod images;
 mod kernel;
+mod key_locks;
 pub mod log_rotation;
 mod metrics;
 pub mod network;
 pub mod node;
 pub mod open_files;
 mod options;
-mod placement;
 pub mod plugins;
 pub mod pods;
 pub mod probes;
-mod processors;
 pub mod runtime;
 pub mod server;
 pub mod shutdown;
-mod sizes;
 pub mod static_pods;
 #[cfg(test)]
 mod testing;
-mod turns;
+mod topology_manager;
 pub mod volumes;
 mod walk;
 
@@ -56,7 +55,7 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Re
 
 async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
     kernel::settle(options.configuration.protects_kernel).map_err(Error::Kernel)?;
-    options.runtime = Arc::new(runtime::measured::Measured(options.runtime));
+    options.runtime = Arc::new(runtime::instrumented::Instrumented(options.runtime));
     let make =
         |path: &std::path::PathBuf| std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source });
     // Manifests name these, and want them to be there.
@@ -75,16 +74,16 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let csi = Arc::new(csi::Csi::new(&options, &health, &own));
     let devices = device_plugins::DevicePlugins::new(&options, &health, &cancel);
     let claims = dynamic_resources::Claims::new(&options, &cancel);
-    let machine = placement::machine::read(placement::machine::FOLDER.as_ref());
+    let machine = topology_manager::numa::read(topology_manager::numa::FOLDER.as_ref());
     let configuration = &options.configuration;
-    let processors = Arc::new(processors::Processors::new(&options, &machine));
-    let memory = placement::memory::Memory::new(&options.root, &machine, configuration.memory_of_nodes.as_ref());
-    let placement = placement::Placement::new(configuration.placement, machine).map_err(Error::Placement)?;
+    let cpu_manager = Arc::new(cpu_manager::CpuManager::new(&options, &machine));
+    let memory = topology_manager::memory::MemoryManager::new(&options.root, &machine, configuration.memory_of_nodes.as_ref());
+    let placement = topology_manager::TopologyManager::new(configuration.placement, machine).map_err(Error::Placement)?;
     let drivers = pods::Drivers {
         csi: Arc::clone(&csi),
         devices: Arc::clone(&devices),
         claims: Arc::clone(&claims),
-        processors,
+        cpu_manager,
         memory: Arc::new(memory),
         placement: Arc::new(placement),
     };
@@ -95,7 +94,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let pods = manager.pods();
     let server = server::Server::bind(&options, pods.clone())?;
     let handle = manager.handle();
-    let images = images::collect::Collector::default();
+    let images = images::gc::Collector::default();
     let eviction = eviction::Manager { options: &options, health: &health, pods: &handle, recorder: &recorder, images: &images };
     let until_the_machine_stops = async {
         tokio::select! {

@@ -1,4 +1,5 @@
-//! What the kubelet counts and times, under the names of Kubernetes' kubelet.
+//! The kubelet's counters and histograms, under the metric names of the Kubernetes kubelet.
+//!
 //! <https://kubernetes.io/docs/reference/instrumentation/metrics/>
 
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
@@ -132,26 +133,26 @@ static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>>
 
 /// Makes them part of `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("storage_operation_duration_seconds", "Time that work on volumes takes", STORAGE_SECONDS.clone());
+    registry.register("storage_operation_duration_seconds", "Duration of volume operations", STORAGE_SECONDS.clone());
     let registry = registry.sub_registry_with_prefix("kubelet");
-    registry.register("runtime_operations", "What the runtime was asked to do", OPERATIONS.clone());
-    registry.register("runtime_operations_errors", "What it could not do", OPERATION_ERRORS.clone());
-    registry.register("runtime_operations_duration_seconds", "Time that it took", OPERATION_SECONDS.clone());
-    registry.register("run_podsandbox_duration_seconds", "Time until a pod's sandbox is there", SANDBOX_SECONDS.clone());
-    registry.register("run_podsandbox_errors", "Sandboxes that could not be made", SANDBOX_ERRORS.clone());
-    registry.register("pod_worker_duration_seconds", "Time of one round of work on a pod", WORKER_SECONDS.clone());
-    registry.register("pod_start_duration_seconds", "Time from a pod's coming to its running", START_SECONDS.clone());
+    registry.register("runtime_operations", "Number of runtime operations", OPERATIONS.clone());
+    registry.register("runtime_operations_errors", "Number of failed runtime operations", OPERATION_ERRORS.clone());
+    registry.register("runtime_operations_duration_seconds", "Duration of runtime operations", OPERATION_SECONDS.clone());
+    registry.register("run_podsandbox_duration_seconds", "Duration of pod sandbox creation", SANDBOX_SECONDS.clone());
+    registry.register("run_podsandbox_errors", "Number of failed pod sandbox creations", SANDBOX_ERRORS.clone());
+    registry.register("pod_worker_duration_seconds", "Duration of one pod sync", WORKER_SECONDS.clone());
+    registry.register("pod_start_duration_seconds", "Time from first seeing a pod until it runs", START_SECONDS.clone());
     registry.register(
         "pod_start_total_duration_seconds",
-        "Time from a pod's creation to its running",
+        "Time from a pod's creation until it runs",
         TOTAL_START_SECONDS.clone(),
     );
-    registry.register("image_pull_duration_seconds", "Time that pulling an image takes", PULL_SECONDS.clone());
-    registry.register("admission_rejections", "Pods that the node did not take", REJECTIONS.clone());
-    registry.register("credential_provider_plugin_duration", "Time that providers of credentials take", PROVIDER_SECONDS.clone());
-    registry.register("credential_provider_plugin_errors", "Providers of credentials that had none", PROVIDER_ERRORS.clone());
-    registry.register("evictions", "Pods that had to go for the node's sake", EVICTIONS.clone());
-    let asked = "What exporters of figures asked about devices";
+    registry.register("image_pull_duration_seconds", "Duration of image pulls", PULL_SECONDS.clone());
+    registry.register("admission_rejections", "Number of pods rejected at admission", REJECTIONS.clone());
+    registry.register("credential_provider_plugin_duration", "Duration of credential provider calls", PROVIDER_SECONDS.clone());
+    registry.register("credential_provider_plugin_errors", "Number of credential provider errors", PROVIDER_ERRORS.clone());
+    registry.register("evictions", "Number of pod evictions", EVICTIONS.clone());
+    let asked = "Number of requests to the PodResources API";
     registry.register("pod_resources_endpoint_requests", asked, EXPORTERS_ASKED.clone());
     for (name, calls) in EXPORTERS_CALLS.iter() {
         registry.register(format!("pod_resources_endpoint_{name}"), asked, calls.clone());
@@ -160,8 +161,8 @@ pub fn register(registry: &mut Registry) {
 
 /// Makes those of probes a page of their own, `/metrics/probes`.
 pub fn register_probes(registry: &mut Registry) {
-    registry.register("prober_probe", "Answers to probes", PROBES.clone());
-    registry.register("prober_probe_duration_seconds", "Time that good answers to probes take", PROBE_SECONDS.clone());
+    registry.register("prober_probe", "Number of probes by result", PROBES.clone());
+    registry.register("prober_probe_duration_seconds", "Duration of successful probes", PROBE_SECONDS.clone());
 }
 
 /// The runtime did something, or failed to.

@@ -1,7 +1,7 @@
-//! How many files a process may have open.
+//! The limit on open files (`RLIMIT_NOFILE`).
 //!
-//! Most systems start programs with a soft limit of 1024, for the sake of those that use select(2). Whoever serves many clients
-//! raises it to the hard one, as every program in Go does; what it starts gets back what there was before.
+//! Most systems set a soft limit of 1024 for the sake of programs that use select(2). A server with many clients raises it to the
+//! hard limit, as every Go program does, and restores the original limit for its child processes.
 
 use std::{io, sync::OnceLock};
 

@@ -1,4 +1,4 @@
-//! What the kubelet is started with, and why it ends.
+//! The kubelet's options and fatal errors.
 
 use std::{
     collections::BTreeMap,
@@ -95,16 +95,16 @@ pub enum Error {
     #[error("the kubelet's certificate cannot be used: {0}")]
     Tls(String),
     /// It is not known who may use private images.
-    #[error("it cannot be read who may use the node's private images: remove image_access.json if it has none")]
+    #[error("cannot read the image access records; remove image_access.json if the node has no private images")]
     ImageAccess(#[source] std::io::Error),
     /// Processors and memory cannot be given out as the configuration wants it.
-    #[error("topologyManagerPolicy cannot be obeyed: {0}")]
+    #[error("cannot apply topologyManagerPolicy: {0}")]
     Placement(String),
     /// The kernel is not set as pods count on, and is not to be changed.
     #[error("protectKernelDefaults: {0}")]
     Kernel(String),
     /// A folder cannot be made.
-    #[error("cannot make {path}")]
+    #[error("cannot create {path}")]
     Folder {
         /// The folder.
         path: PathBuf,

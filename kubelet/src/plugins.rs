@@ -1,7 +1,7 @@
-//! Finds plugins: a program that wants to be one of the kubelet's puts a socket into `plugins_registry`, and says there who it
-//! is. One whose socket is gone is gone.
+//! Plugin watcher. A plugin creates a socket in `plugins_registry` and identifies itself over it; removing the socket deregisters
+//! it.
 //!
-//! In: sockets. Out: calls to whoever has a use for plugins of that type ([`Host`]).
+//! Each plugin is passed to the handler for its type ([`Host`]).
 
 use std::{
     collections::BTreeMap,
@@ -119,7 +119,7 @@ async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
         Err(status) => {
-            tracing::debug!(socket = %socket.display(), error = plugin::words(&status), "nobody says who is behind a socket");
+            tracing::debug!(socket = %socket.display(), error = plugin::words(&status), "cannot get plugin info from a socket");
             return (None, false);
         }
     };
@@ -133,7 +133,7 @@ async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     let status = RegistrationStatus { plugin_registered: taken.is_ok(), error: error.clone() };
     let told = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
     if let Err(status) = &told {
-        tracing::debug!(plugin = info.name, error = plugin::words(status), "a plugin does not hear whether it was taken");
+        tracing::debug!(plugin = info.name, error = plugin::words(status), "cannot notify a plugin of its registration status");
     }
     match taken {
         Ok(host) => {

@@ -1,4 +1,4 @@
-//! For tests: an API that has a few objects, vendors' programs at their sockets, containers that have ended.
+//! Test helpers: a mock API with a few objects, plugin servers on sockets, and exited containers.
 #![allow(clippy::unwrap_used)]
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};

@@ -1,8 +1,8 @@
-//! Everything below a folder, however deep it is and whoever changes it meanwhile.
+//! Walks a directory tree of any depth, safely under concurrent modification.
 //!
-//! Containers fill folders as they like, and the kubelet is root. So folders are gone through by descriptors, of which a few are
-//! open at a time: no path grows too long and no stack too deep, and a link that somebody puts in a folder's place leads nowhere.
-//! What is mounted below is left alone.
+//! Containers control the tree and the kubelet runs as root. The walk therefore uses directory descriptors, only a few of which
+//! are open at a time: path length and stack depth stay bounded, and a symbolic link that replaces a directory is not followed.
+//! Mounts below the root are skipped.
 
 use std::{
     ffi::{CStr, CString},
@@ -94,7 +94,7 @@ pub fn below(folder: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
             let Some(outer) = levels.last_mut() else { break };
             here = openat(&here, "..", FOLDER, Mode::empty())?;
             if identity(&here)? != outer.identity {
-                return Err(io::Error::other("somebody moved a folder that was being gone through"));
+                return Err(io::Error::other("a directory was moved during the walk"));
             }
             if let Some(name) = outer.left.pop() {
                 visit(here.as_fd(), &name, true)?;

@@ -1,7 +1,7 @@
-//! What the node can really use, which may be less than the machine has.
+//! The node's effective capacity, which may be less than the machine's.
 //!
-//! In: affinity, cgroup limits from the node's group up to the root, /proc/meminfo, the file system. Out: the
-//! node's capacity.
+//! It is derived from the CPU affinity, the cgroup limits from the node's cgroup up to the root, /proc/meminfo and the file
+//! system.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! What is told of a group beside its sums: the files that its processes have open, and each disk for itself.
+//! Detailed cgroup stats beyond the totals: the open files of its processes, and I/O per block device.
 
 use std::{collections::BTreeMap, fs, path::Path};
 

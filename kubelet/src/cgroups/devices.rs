@@ -1,7 +1,8 @@
-//! Which devices a group's processes may use under cgroup v2: a program that the kernel asks, for there is no file for it.
+//! Device access control under cgroup v2, which has no interface file for it and uses an eBPF program instead.
 //!
-//! In: rules as v1's device controller spells them, such as `c 1:3 rwm`. Out: a program ([`program`], pure), attached to the group
-//! for as long as that exists. Without it whoever is root in a container could make himself the node's disks.
+//! Rules in the syntax of the v1 device controller, such as `c 1:3 rwm`, are compiled to a program ([`program`], pure) that stays
+//! attached for the lifetime of the cgroup. Without it, root in a container could create device nodes for the node's disks.
+//!
 //! <https://docs.kernel.org/admin-guide/cgroup-v2.html#device-controller>
 
 use std::{

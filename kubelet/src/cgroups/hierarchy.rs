@@ -1,7 +1,7 @@
-//! The groups themselves: made, limited, measured, emptied, removed.
+//! Creates, limits, measures, empties and removes cgroups.
 //!
-//! In: paths relative to the node's own root, such as `kubepods/burstable/pod<uid>`. Out: folders below the
-//! mounted hierarchies. Removing a group kills what is in it.
+//! Paths are relative to the node's root cgroup, such as `kubepods/burstable/pod<uid>`, and map to directories in the mounted
+//! hierarchies. Removing a cgroup kills its processes.
 
 use std::{
     fs, io,
@@ -170,7 +170,7 @@ fn make(folder: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     match fs::create_dir(folder) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
-        Err(error) => return Err(io::Error::new(error.kind(), format!("cannot make {}: {error}", folder.display()))),
+        Err(error) => return Err(io::Error::new(error.kind(), format!("cannot create {}: {error}", folder.display()))),
     }
     if hierarchy.controllers.iter().any(|controller| controller == "cpuset") {
         for file in ["cpuset.cpus", "cpuset.mems"] {

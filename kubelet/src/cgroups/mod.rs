@@ -1,15 +1,15 @@
-//! Control groups: limits of pods and containers, and what the node itself may use.
+//! Cgroups: the limits of pods and containers, and the resources available to the node itself.
 //!
-//! In: a pod's or container's limits in the kernel's terms. Out: groups with those limits in every hierarchy,
-//! figures of what is used, and the node's own bounds. The mapping from limits to files is pure, with a table
-//! for each version of the kernel's interface ([`table`]); libcontainer only joins the groups made here and is
-//! given no limits: its manager insists on controllers that a machine may lack.
+//! Takes a pod's or container's limits in the kernel's units and creates a cgroup with them in every hierarchy. Also reads usage
+//! stats and the node's own limits. The mapping from limits to files is pure, with one table per cgroup version ([`table`]).
+//! libcontainer only joins the cgroups created here and is given no limits, because its manager requires controllers that a
+//! machine may lack.
 
 mod capacity;
 mod details;
 pub mod devices;
 mod hierarchy;
-pub mod pages;
+pub mod huge_pages;
 mod pressure;
 pub mod table;
 mod usage;

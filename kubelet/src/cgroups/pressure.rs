@@ -1,4 +1,4 @@
-//! How long tasks wait for a resource, as the kernel tells it (PSI).
+//! Pressure stall information (PSI): how long tasks wait for a resource.
 //!
 //! <https://docs.kernel.org/accounting/psi.html>
 

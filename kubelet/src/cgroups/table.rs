@@ -1,6 +1,6 @@
-//! Which file gets which value: one table for cgroup v1, one for v2.
+//! Maps resource limits to cgroup files and values, with one table for cgroup v1 and one for v2. Pure.
 //!
-//! In: limits. Out: settings, in the order to write them. Pure.
+//! Settings are returned in the order in which they must be written.
 
 use crate::runtime::Resources;
 
@@ -87,13 +87,13 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
             }
         }
     }
-    settings.extend(resources.cpus.clone().map(processors));
+    settings.extend(resources.cpus.clone().map(cpuset));
     settings.extend(resources.memory_nodes.clone().map(|nodes| Setting::new("cpuset", "cpuset.mems", nodes)));
     settings
 }
 
 /// Processors that a group runs on, the same in both versions.
-pub fn processors(cpus: String) -> Setting {
+pub fn cpuset(cpus: String) -> Setting {
     Setting::new("cpuset", "cpuset.cpus", cpus)
 }
 

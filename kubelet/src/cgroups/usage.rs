@@ -1,4 +1,4 @@
-//! What a group has used, as both versions of control groups tell it. What cannot be read is nothing.
+//! Reads a cgroup's resource usage under cgroup v1 and v2. Values that cannot be read are zero or absent.
 
 use std::fs;
 

@@ -1,6 +1,7 @@
-//! Feature gates that a `KubeletConfiguration` names. Pure.
+//! Validates the feature gates of a `KubeletConfiguration`. Pure.
 //!
-//! What gates stand for is here as Kubernetes 1.36 has it where nothing is said, and many files say just that: theirs are taken.
+//! Every gate is fixed at its default in Kubernetes 1.36. Many files only restate those defaults, and are accepted.
+//!
 //! <https://kubernetes.io/docs/reference/command-line-tools-reference/feature-gates/>
 
 /// Gates that are open.
@@ -74,8 +75,8 @@ pub fn refusal(gate: &str, is_open: bool) -> Option<&'static str> {
     let is_among = |gates: &str| gates.split(' ').any(|known| known == gate);
     match (is_among(OPEN), is_among(CLOSED)) {
         (false, false) => Some("unrecognized feature gate"),
-        (true, _) if !is_open => Some("this kubelet has it open, as Kubernetes 1.36 does where nothing is said"),
-        (_, true) if is_open => Some("this kubelet has it closed, as Kubernetes 1.36 does where nothing is said"),
+        (true, _) if !is_open => Some("always enabled in this kubelet, which is the default in Kubernetes 1.36"),
+        (_, true) if is_open => Some("always disabled in this kubelet, which is the default in Kubernetes 1.36"),
         _ => None,
     }
 }

@@ -1,13 +1,13 @@
-//! Fields about images: when unused ones go, who may use private ones, how many are fetched at once.
+//! Configuration fields for images: garbage collection, credential verification and parallel pulls.
 
 use std::time::Duration;
 
-use super::{Configuration, File, Mistakes};
+use super::{Configuration, File, ValidationErrors};
 use crate::images::verification::Verification;
 
 impl Configuration {
     /// Reads them.
-    pub(super) fn read_images(&mut self, file: &File, mistakes: &mut Mistakes) {
+    pub(super) fn read_images(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         self.images.high = file.image_gc_high_threshold_percent.unwrap_or(self.images.high);
         self.images.low = file.image_gc_low_threshold_percent.unwrap_or(self.images.low);
         if self.images.high > 100 {

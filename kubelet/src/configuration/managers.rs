@@ -1,15 +1,15 @@
-//! Fields of the managers of processors, memory and topology: what containers have for themselves, and how near it lies.
+//! Configuration fields of the CPU, memory and topology managers: exclusive resources and their NUMA alignment.
 
 use std::collections::BTreeMap;
 
 use kontiki_api::quantity::Quantity;
 use serde::{Deserialize, Serialize};
 
-use super::{Configuration, File, Mistakes};
+use super::{Configuration, File, ValidationErrors};
 use crate::{
-    eviction::thresholds::{Least, Signal},
-    placement::{Policy, machine::Amounts},
-    processors::topology,
+    cpu_manager::topology,
+    eviction::thresholds::{Signal, ThresholdValue},
+    topology_manager::{Policy, numa::Amounts},
 };
 
 /// Memory of one node that pods do not get.
@@ -50,7 +50,7 @@ impl Policy {
 
 impl Configuration {
     /// Reads them; what is kept for the system and for eviction is known by then.
-    pub(super) fn read_placement(&mut self, file: &File, mistakes: &mut Mistakes) {
+    pub(super) fn read_placement(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         if let Some(list) = file.reserved_system_cpus.as_ref().filter(|list| !list.is_empty()) {
             let reserved = topology::parse(list);
             if reserved.is_empty() {
@@ -59,7 +59,7 @@ impl Configuration {
             // They are what is kept, whatever else is said of processors.
             let [kubelet, system] = &mut self.reserved;
             (kubelet.cpu_millis, system.cpu_millis) = (u64::try_from(reserved.len()).unwrap_or(0) * 1000, 0);
-            self.processors.reserved = Some(reserved);
+            self.cpu_policy.reserved = Some(reserved);
         }
         match file.cpu_manager_policy.as_deref().unwrap_or_default() {
             "" | "none" => {}
@@ -67,31 +67,31 @@ impl Configuration {
                 let why = "the static policy requires systemReserved.cpu + kubeReserved.cpu to be greater than zero";
                 mistakes.add("cpuManagerPolicy", "static", why);
             }
-            "static" => self.processors.is_exclusive = true,
+            "static" => self.cpu_policy.is_exclusive = true,
             other => mistakes.add("cpuManagerPolicy", other, "must be none or static"),
         }
         for (option, text) in &file.cpu_manager_policy_options {
             let field = format!("cpuManagerPolicyOptions[{option}]");
             match (option.as_str(), is_true(text)) {
                 (_, None) => mistakes.add(&field, text, "must be true or false"),
-                ("full-pcpus-only", Some(is_on)) => self.processors.has_whole_cores = is_on,
-                ("strict-cpu-reservation", Some(is_on)) => self.processors.is_strict = is_on,
+                ("full-pcpus-only", Some(is_on)) => self.cpu_policy.has_whole_cores = is_on,
+                ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
                 (other, Some(false)) if OTHERS.contains(&other) => {}
-                _ => mistakes.add(&field, text, "this kubelet knows only full-pcpus-only and strict-cpu-reservation"),
+                _ => mistakes.add(&field, text, "this kubelet supports only full-pcpus-only and strict-cpu-reservation"),
             }
         }
         self.read_rules(file, mistakes);
         match file.memory_manager_policy.as_deref().unwrap_or_default() {
             "" | "None" if file.reserved_memory.is_empty() => {}
             "" | "None" => {
-                mistakes.add("reservedMemory", file.reserved_memory.len(), "only memoryManagerPolicy: Static obeys it");
+                mistakes.add("reservedMemory", file.reserved_memory.len(), "requires memoryManagerPolicy: Static");
             }
             "Static" => self.memory_of_nodes = Some(self.reserved_memory(file, mistakes)),
             other => mistakes.add("memoryManagerPolicy", other, "must be None or Static"),
         }
     }
 
-    fn read_rules(&mut self, file: &File, mistakes: &mut Mistakes) {
+    fn read_rules(&mut self, file: &File, mistakes: &mut ValidationErrors) {
         let policy = file.topology_manager_policy.as_deref().filter(|policy| !policy.is_empty()).unwrap_or("none");
         match POLICIES.iter().find(|(name, _)| *name == policy) {
             Some((_, policy)) => self.placement.policy = *policy,
@@ -113,13 +113,13 @@ impl Configuration {
                     Ok(most) if most >= self.placement.nodes_max => self.placement.nodes_max = most,
                     _ => mistakes.add(&field, text, "must be a number of at least 8"),
                 },
-                _ => mistakes.add(&field, text, "there is no such option"),
+                _ => mistakes.add(&field, text, "unknown option"),
             }
         }
     }
 
     /// Bytes by node. All together are what is kept for the system and for eviction.
-    fn reserved_memory(&self, file: &File, mistakes: &mut Mistakes) -> BTreeMap<u32, Amounts> {
+    fn reserved_memory(&self, file: &File, mistakes: &mut ValidationErrors) -> BTreeMap<u32, Amounts> {
         let mut nodes = BTreeMap::<u32, Amounts>::new();
         let mut total = 0;
         for one in &file.reserved_memory {
@@ -136,13 +136,14 @@ impl Configuration {
         }
         let kept: u64 = self.reserved.iter().map(|reserved| reserved.memory_bytes).sum();
         let wanted = match self.eviction.hard.get(&Signal::Memory) {
-            Some(Least::Amount(least)) => Some(kept + least),
+            Some(ThresholdValue::Amount(least)) => Some(kept + least),
             // How much that is only the machine knows.
-            Some(Least::Part(_)) => None,
+            Some(ThresholdValue::Part(_)) => None,
             None => Some(kept),
         };
         if let Some(wanted) = wanted.filter(|wanted| *wanted != total) {
-            let why = format!("must be {wanted} bytes of memory in all: kubeReserved, systemReserved and evictionHard together");
+            let why =
+                format!("must be {wanted} bytes of memory in total: the sum of kubeReserved, systemReserved and evictionHard");
             mistakes.add("reservedMemory", total, &why);
         }
         nodes

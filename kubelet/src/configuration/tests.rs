@@ -1,4 +1,4 @@
-//! What files set, and what is refused.
+//! Tests of the values that configuration files set, and of validation errors.
 use super::*;
 
 fn mistakes(text: &str) -> String {
@@ -32,7 +32,7 @@ fn thresholds_of_a_file_are_all_there_are() {
     assert_eq!(hard("").len(), 5);
     assert_eq!(hard("evictionHard: {memory.available: 1Gi, nodefs.available: 0%}").len(), 1);
     let merged = hard("mergeDefaultEvictionSettings: true\nevictionHard: {memory.available: 1Gi, nodefs.available: 0%}");
-    assert_eq!((merged.len(), merged.get(&Signal::Memory)), (4, Some(&Least::Amount(1 << 30))));
+    assert_eq!((merged.len(), merged.get(&Signal::Memory)), (4, Some(&ThresholdValue::Amount(1 << 30))));
     assert!(mistakes("evictionHard: {memory.available: lots}").contains("evictionHard[memory.available] \"lots\""));
     assert!(mistakes("imageGCHighThresholdPercent: 70").contains("imageGCLowThresholdPercent"));
 }
@@ -43,11 +43,14 @@ fn a_soft_threshold_has_its_time() {
                 evictionMaxPodGracePeriod: 60\n";
     let read = Configuration::parse(&format!("{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}")).unwrap_or_default();
     let eviction = read.eviction;
-    assert_eq!(eviction.soft, [(Signal::Memory, (Least::Amount(1 << 30), Duration::from_secs(90)))].into());
-    assert_eq!(eviction.reclaim, [(Signal::NodeFs, Least::Amount(1 << 30))].into());
+    assert_eq!(eviction.soft, [(Signal::Memory, (ThresholdValue::Amount(1 << 30), Duration::from_secs(90)))].into());
+    assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
     assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));
     let alone = mistakes(soft);
-    assert!(alone.contains("evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must have this signal"), "{alone}");
+    assert!(
+        alone.contains("evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must also specify this signal"),
+        "{alone}"
+    );
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn a_node_keeps_some_for_itself() {
     assert!(mistakes("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
     assert!(mistakes("cpuManagerPolicy: static").contains("greater than zero"), "the system needs processors too");
     assert!(
-        Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}").is_ok_and(|read| read.processors.is_exclusive)
+        Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}").is_ok_and(|read| read.cpu_policy.is_exclusive)
     );
 }
 
@@ -74,11 +77,11 @@ fn containers_have_processors_and_memory_near_to_each_other() {
     );
     let read = read.unwrap_or_default();
     let reserved = Some([0, 4, 5].into());
-    assert_eq!(read.processors, processors::Policy { is_exclusive: true, has_whole_cores: true, is_strict: false, reserved });
+    assert_eq!(read.cpu_policy, cpu_manager::Policy { is_exclusive: true, has_whole_cores: true, is_strict: false, reserved });
     assert_eq!(read.reserved[0].cpu_millis, 3000, "those that are named count");
     assert_eq!((read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max), ("restricted", true, 16));
     assert_eq!(read.memory_of_nodes, Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into()));
-    assert!(mistakes("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("knows only full-pcpus-only"));
+    assert!(mistakes("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("supports only full-pcpus-only"));
     let read = Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true").unwrap_or_default();
     assert!(read.limited_swap && read.kills_singly);
     assert!(Configuration::parse("memorySwap: {swapBehavior: NoSwap}").is_ok_and(|read| !read.limited_swap));
@@ -183,10 +186,10 @@ fn what_has_no_effect_is_refused_by_its_path() {
     let told =
         mistakes("authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}");
     for part in [
-        "authentication.anonymous.enabled \"true\": this kubelet knows only false",
-        "cpuCFSQuota \"false\": this kubelet knows only true",
-        "syncFrequence \"1s\": there is no such field",
-        "logging.colour \"red\": there is no such field",
+        "authentication.anonymous.enabled \"true\": this kubelet supports only false",
+        "cpuCFSQuota \"false\": this kubelet supports only true",
+        "syncFrequence \"1s\": unknown field",
+        "logging.colour \"red\": unknown field",
     ] {
         assert!(told.contains(part), "{part}: {told}");
     }
@@ -212,6 +215,6 @@ fn a_restart_waits_no_longer_than_is_set() {
 fn gates_may_be_named_as_they_are() {
     assert_eq!(mistakes("featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, AllAlpha: false}"), "");
     let refused = mistakes("featureGates: {EventedPLEG: true, Nothing: true}");
-    assert!(refused.contains("featureGates[EventedPLEG] true: this kubelet has it closed"), "{refused}");
+    assert!(refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"), "{refused}");
     assert!(refused.contains("featureGates[Nothing] true: unrecognized feature gate"), "{refused}");
 }

@@ -1,4 +1,5 @@
-//! Waits until a volume is attached to the node: a controller asks the driver for it, and says so in the node's status.
+//! Waits until a volume is attached to the node. A controller requests the attachment from the driver and records it in the
+//! node's status.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -6,7 +7,7 @@ use kontiki_api::resources::VOLUME_ATTACHMENTS;
 use serde::Deserialize;
 use tonic::Code;
 
-use super::{Csi, Wanted};
+use super::{Csi, VolumeSpec};
 
 /// How long a volume may take, as Kubernetes has it.
 const DEADLINE: Duration = Duration::from_secs(123);
@@ -44,7 +45,7 @@ struct AttachError {
 
 impl Csi {
     /// Waits until the volume is attached.
-    pub(super) async fn until_attached(&self, wanted: &Wanted) -> Result<(), String> {
+    pub(super) async fn until_attached(&self, wanted: &VolumeSpec) -> Result<(), String> {
         let name = wanted.unique_name();
         let mut own = self.own.clone();
         let is_there = async {
@@ -56,14 +57,14 @@ impl Csi {
     }
 
     /// Whether it is not attached because the node has as many volumes of its driver as it can have.
-    pub(super) async fn is_exhausted(&self, wanted: &Wanted) -> bool {
+    pub(super) async fn is_exhausted(&self, wanted: &VolumeSpec) -> bool {
         let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;
         found.is_ok_and(|attachment| attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted)))
     }
 
     /// Says that the volume is about to be used: whoever detaches volumes leaves such ones alone. Returns what its driver
     /// said when it was attached.
-    pub(super) async fn keep_attached(&self, wanted: &Wanted) -> Result<HashMap<String, String>, String> {
+    pub(super) async fn keep_attached(&self, wanted: &VolumeSpec) -> Result<HashMap<String, String>, String> {
         self.health.use_volume(&wanted.unique_name(), true);
         self.health.until_told(TOLD_MAX).await;
         let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;

@@ -1,4 +1,4 @@
-//! One storage driver, as the kubelet calls it.
+//! Client for one CSI driver.
 
 use std::{path::Path, time::Duration};
 

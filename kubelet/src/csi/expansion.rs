@@ -1,4 +1,4 @@
-//! File systems that have yet to fill a volume that has grown: the claim says so, or is smaller than its volume.
+//! Node-side volume expansion: grows the file system when the PVC reports a pending resize or is smaller than its volume.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#expanding-persistent-volumes-claims>
 
@@ -18,7 +18,7 @@ use kontiki_proto::{
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Csi, driver::may_still_work, mount::Passage, text};
+use super::{Csi, driver::may_still_work, mount::MountOperation, text};
 
 /// Condition of a claim whose node has yet to do its part.
 const PENDING: &str = "FileSystemResizePending";
@@ -113,7 +113,7 @@ impl Growth {
 
 impl Csi {
     /// Lets the file system fill the volume, and says in the claim how that went.
-    pub(super) async fn expand(&self, passage: &Passage<'_>, growth: &Growth) -> Result<(), String> {
+    pub(super) async fn expand(&self, passage: &MountOperation<'_>, growth: &Growth) -> Result<(), String> {
         if passage.driver.can(rpc::Type::ExpandVolume) {
             let required_bytes = growth.capacity.parse::<Quantity>().map(|quantity| quantity.whole()).unwrap_or_default();
             let request = NodeExpandVolumeRequest {

@@ -1,23 +1,23 @@
-//! Volumes of storage drivers: the Container Storage Interface.
+//! Container Storage Interface (CSI) volumes.
 //!
-//! In: drivers that register as plugins, and volumes that pods want. Out: folders that containers see,
-//! and what the API must know of the node's drivers. [`wanted`] says what a driver is told, [`records`] what is remembered on
-//! the disk, [`registration`] takes drivers.
-//! Invariant: a volume stays attached and usable until no pod of the node has a record of it.
+//! Mounts pods' volumes through drivers that register as kubelet plugins, and publishes the node's drivers in the API.
+//! [`volume_spec`] builds the request parameters, [`records`] holds the state on disk, and [`registration`] registers drivers.
+//! Invariant: a volume stays attached and staged until no pod on the node has a record of it.
+//!
 //! <https://kubernetes-csi.github.io/docs/>
 
+mod attach_limit;
 mod attachment;
 mod driver;
 mod expansion;
 mod mount;
 mod node_objects;
 mod records;
-mod recount;
 pub mod registration;
 mod stats;
 #[cfg(test)]
 mod tests;
-mod wanted;
+mod volume_spec;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -35,19 +35,19 @@ use serde::Deserialize;
 use self::{
     driver::Driver,
     records::{GLOBAL_MOUNT, MOUNT, Record},
-    wanted::{DriverSpec, SecretName},
+    volume_spec::{DriverSpec, SecretName},
 };
 pub use self::{
     expansion::{Growth, growth},
     records::FOLDER,
     stats::Gauge,
-    wanted::Wanted,
+    volume_spec::VolumeSpec,
 };
 use crate::{
     Options,
     health::NodeHealth,
+    key_locks::KeyLocks,
     node::own::OwnNode,
-    turns::Turns,
     volumes::{self, Access},
 };
 
@@ -63,7 +63,7 @@ pub struct Csi {
     own: OwnNode,
     drivers: Mutex<BTreeMap<String, Driver>>,
     /// What is asked of a driver about one volume is asked in turn: a pod that ends and one that begins may want it at once.
-    turns: Turns,
+    locks: KeyLocks,
     /// What is known of volumes that drivers make usable for all pods; nothing of one that its driver may be at work on.
     staged: Mutex<HashMap<String, Staging>>,
     /// What pods see since this kubelet runs, and whether the driver wants to be asked again and again.
@@ -107,7 +107,7 @@ impl Csi {
             health: health.clone(),
             own: own.clone(),
             drivers: Mutex::default(),
-            turns: Turns::default(),
+            locks: KeyLocks::default(),
             staged: Mutex::new(staged),
             published: Mutex::default(),
             beyond_limit: Mutex::default(),
@@ -124,7 +124,7 @@ impl Csi {
         known.ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
     }
 
-    fn record(&self, wanted: &Wanted, is_attached: bool) -> Record {
+    fn record(&self, wanted: &VolumeSpec, is_attached: bool) -> Record {
         Record {
             name: wanted.name.clone(),
             volume_handle: wanted.handle.clone(),
@@ -172,7 +172,7 @@ impl Csi {
             // What is the pod's no more need not wait for what still is.
             self.unstage_unused(|volume| own.iter().any(|(_, own)| own.is_same_volume(volume))).await;
             let Err(error) = unpublished else { return };
-            tracing::warn!(volumes = %volumes.display(), error, "a volume cannot be given back yet; trying again");
+            tracing::warn!(volumes = %volumes.display(), error, "cannot unpublish a volume; retrying");
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY.1);
         }
@@ -181,7 +181,7 @@ impl Csi {
     /// Takes a pod's volumes away from it. One whose driver is gone, or does not answer, keeps no other.
     async fn unpublish(&self, volumes: &Path) -> Result<(), String> {
         let one = async |(place, record): (PathBuf, Record)| {
-            let _turn = self.turns.of(&record.unique_name()).await;
+            let _turn = self.locks.lock(&record.unique_name()).await;
             let target = place.join(MOUNT);
             let request = NodeUnpublishVolumeRequest { volume_id: record.volume_handle.clone(), target_path: text(&target) };
             self.driver(&record.driver_name)?.unpublish(request).await?;
@@ -197,14 +197,14 @@ impl Csi {
     async fn unstage_unused(&self, is_meant: impl Fn(&Record) -> bool) {
         for (place, record) in records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record)) {
             if let Err(error) = self.unstage(&place, &record).await {
-                tracing::debug!(volume = record.name, error, "a volume that nobody uses stays on the node for now");
+                tracing::debug!(volume = record.name, error, "cannot unstage an unused volume yet");
             }
         }
     }
 
     async fn unstage(&self, place: &Path, record: &Record) -> Result<(), String> {
         let name = record.unique_name();
-        let _turn = self.turns.of(&name).await;
+        let _turn = self.locks.lock(&name).await;
         if records::all(&self.root).iter().any(|other| other.is_same_volume(record)) {
             return Ok(());
         }

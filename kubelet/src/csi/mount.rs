@@ -1,4 +1,4 @@
-//! The way of a volume to a pod: attached, written down, made usable for the node, shown to the pod.
+//! Mounts a CSI volume for a pod: waits for the attachment, writes the records, then stages and publishes the volume.
 
 use std::{
     collections::HashMap,
@@ -12,11 +12,11 @@ use kontiki_proto::{
 };
 
 use super::{
-    Csi, Driver, Staging, Wanted,
+    Csi, Driver, Staging, VolumeSpec, attach_limit,
     driver::may_still_work,
     records::{self, GLOBAL_MOUNT, MOUNT},
-    recount, text,
-    wanted::DriverSpec,
+    text,
+    volume_spec::DriverSpec,
 };
 use crate::{
     pods::model,
@@ -27,8 +27,8 @@ use crate::{
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// A volume on its way to a pod.
-pub struct Passage<'a> {
-    pub wanted: &'a Wanted,
+pub struct MountOperation<'a> {
+    pub wanted: &'a VolumeSpec,
     pub driver: Driver,
     pub capability: VolumeCapability,
     /// What the containers are to see.
@@ -42,20 +42,27 @@ pub struct Passage<'a> {
 
 impl Csi {
     /// Shows a volume to a pod below its `volumes` folder; the folder that its containers are to see.
-    pub async fn mount(&self, access: &Access<'_>, pod: &Pod, wanted: &Wanted, volumes: &Path) -> Result<PathBuf, Fault> {
+    pub async fn mount(&self, access: &Access<'_>, pod: &Pod, wanted: &VolumeSpec, volumes: &Path) -> Result<PathBuf, Fault> {
         let place = records::place(volumes, &wanted.name);
         let target = place.join(MOUNT);
         match self.bring(access, pod, wanted, &place, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
                 // What a container saw before is good enough for the next one.
-                tracing::debug!(volume = wanted.name, %error, "a volume stays as its driver showed it before");
+                tracing::debug!(volume = wanted.name, %error, "cannot republish a volume; keeping the existing mount");
             }
             done => done?,
         }
         Ok(target)
     }
 
-    async fn bring(&self, access: &Access<'_>, pod: &Pod, wanted: &Wanted, place: &Path, target: PathBuf) -> Result<(), Fault> {
+    async fn bring(
+        &self,
+        access: &Access<'_>,
+        pod: &Pod,
+        wanted: &VolumeSpec,
+        place: &Path,
+        target: PathBuf,
+    ) -> Result<(), Fault> {
         let is_republished = self.published.lock().get(&target).copied();
         if is_republished == Some(false) && wanted.growth.is_none() {
             return Ok(());
@@ -70,13 +77,13 @@ impl Csi {
             if spec.node_allocatable_update_period_seconds > 0 && self.is_exhausted(wanted).await {
                 self.beyond_limit.lock().insert(model::uid(pod).to_owned());
                 // The scheduler is to know before it sends the next one.
-                if let Err(error) = recount::recount(self, &wanted.driver, &driver).await {
-                    tracing::warn!(driver = wanted.driver, error, "the API is not told how many volumes the node can have now");
+                if let Err(error) = attach_limit::recount(self, &wanted.driver, &driver).await {
+                    tracing::warn!(driver = wanted.driver, error, "cannot update the node's volume attach limit");
                 }
             }
             return Err(Step::Attach.failed(late));
         }
-        let _turn = self.turns.of(&wanted.unique_name()).await;
+        let _turn = self.locks.lock(&wanted.unique_name()).await;
         // Another one may have had its turn before.
         let is_republished = self.published.lock().get(&target).copied();
         let staging = records::staging(&self.root, &wanted.driver, &wanted.handle);
@@ -85,7 +92,7 @@ impl Csi {
         let publish_context = context.map_err(|error| Step::Confirm.failed(error))?;
         let is_staged = !wanted.is_ephemeral && driver.can(rpc::Type::StageUnstageVolume);
         let group = volumes::group(pod).filter(|_| driver.can(rpc::Type::VolumeMountGroup));
-        let passage = Passage {
+        let passage = MountOperation {
             capability: wanted.capability(&driver, group),
             staging: if is_staged { text(&staging.join(GLOBAL_MOUNT)) } else { String::new() },
             wanted,
@@ -112,7 +119,7 @@ impl Csi {
     }
 
     /// The records come before the driver's deeds: what is not written down would never be taken back.
-    fn write_down(&self, wanted: &Wanted, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
+    fn write_down(&self, wanted: &VolumeSpec, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
         let record = self.record(wanted, is_attached);
         let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
         let mut written = places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
@@ -133,13 +140,13 @@ impl Csi {
     }
 
     /// Makes the volume usable for all pods of the node, unless it is.
-    async fn stage(&self, passage: &Passage<'_>) -> Result<(), String> {
+    async fn stage(&self, passage: &MountOperation<'_>) -> Result<(), String> {
         let name = passage.wanted.unique_name();
         if self.staged.lock().get(&name) == Some(&Staging::Done) {
             return Ok(());
         }
         let folder = &passage.staging;
-        std::fs::create_dir_all(folder).map_err(|error| format!("make {folder}: {error}"))?;
+        std::fs::create_dir_all(folder).map_err(|error| format!("create {folder}: {error}"))?;
         let request = NodeStageVolumeRequest {
             volume_id: passage.wanted.handle.clone(),
             publish_context: passage.publish_context.clone(),
@@ -158,8 +165,8 @@ impl Csi {
         done.map_err(|status| plugin::words(&status))
     }
 
-    async fn publish(&self, access: &Access<'_>, pod: &Pod, passage: &Passage<'_>) -> Result<(), String> {
-        let Passage { wanted, spec, .. } = passage;
+    async fn publish(&self, access: &Access<'_>, pod: &Pod, passage: &MountOperation<'_>) -> Result<(), String> {
+        let MountOperation { wanted, spec, .. } = passage;
         let mut secrets = self.secret(wanted.publish_secret.as_ref()).await?;
         let mut volume_context = wanted.attributes.clone();
         volume_context.extend(wanted.pod_information(pod, spec));
@@ -182,7 +189,7 @@ impl Csi {
     }
 }
 
-impl Passage<'_> {
+impl MountOperation<'_> {
     /// Gives the files to the pod's group, unless the driver has done so.
     async fn give(&self, pod: &Pod) -> Result<(), String> {
         let is_ours = self.wanted.is_given_to_group(&self.spec) && !self.driver.can(rpc::Type::VolumeMountGroup);

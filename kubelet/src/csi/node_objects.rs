@@ -1,4 +1,4 @@
-//! What the API must know of a node's drivers: the CSINode, an annotation and labels of the Node.
+//! Publishes the node's CSI drivers in the API: the CSINode object, and an annotation and labels on the Node.
 //!
 //! <https://kubernetes.io/docs/reference/kubernetes-api/config-and-storage-resources/csi-node-v1/>
 

@@ -1,5 +1,5 @@
-//! What lies beside each volume of a driver on the node's disk: enough to take the volume away again, whatever happened to
-//! the kubelet between. The files are those that Kubernetes writes.
+//! The record stored next to each CSI volume on the node's disk. It is sufficient to unmount the volume after a kubelet restart
+//! or crash. The files are the same as those that Kubernetes writes.
 
 use std::{
     fs, io,

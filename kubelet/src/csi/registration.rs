@@ -1,4 +1,4 @@
-//! Takes drivers that register, says in the API that the node has them, and gives volumes back that nobody uses.
+//! Registers CSI drivers, publishes them in the API, and releases unused volumes.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use kontiki_proto::pluginregistration::PluginInfo;
 use tokio_util::sync::CancellationToken;
 
-use super::{Csi, Driver, node_objects, recount};
+use super::{Csi, Driver, attach_limit, node_objects};
 use crate::plugins::Host;
 
 /// How often volumes are looked for that nobody uses.
@@ -26,7 +26,7 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
     };
     tokio::select! {
         () = sweep => {}
-        () = recount::run(&csi) => {}
+        () = attach_limit::run(&csi) => {}
         () = cancel.cancelled() => {}
     }
 }
@@ -36,7 +36,7 @@ async fn announce(csi: &Csi) {
     // The node itself is registered at the same time.
     let mut pause = RETRY.0;
     while let Err(error) = node_objects::ensure(&csi.client, &csi.node).await {
-        tracing::debug!(%error, "the node has no CSINode yet; trying again");
+        tracing::debug!(%error, "the node has no CSINode yet; retrying");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RETRY.1);
     }
@@ -46,7 +46,7 @@ async fn announce(csi: &Csi) {
 fn refusal(info: &PluginInfo) -> Option<String> {
     let speaks = |version: &String| version.trim_start_matches('v').starts_with("1.");
     let versions = info.supported_versions.join(", ");
-    (!info.supported_versions.iter().any(speaks)).then(|| format!("of the driver's versions {versions} none is 1.x"))
+    (!info.supported_versions.iter().any(speaks)).then(|| format!("none of the driver's versions {versions} is 1.x"))
 }
 
 #[async_trait]
@@ -66,10 +66,10 @@ impl Host for Csi {
     }
 
     async fn forget(self: Arc<Self>, _endpoint: &Path, driver: &str) {
-        tracing::info!(driver, "a storage driver is gone");
+        tracing::info!(driver, "a CSI driver was deregistered");
         self.drivers.lock().remove(driver);
         if let Err(error) = node_objects::uninstall(&self.client, &self.node, driver).await {
-            tracing::warn!(driver, %error, "the API is not told that a storage driver is gone");
+            tracing::warn!(driver, %error, "cannot remove a deregistered CSI driver from the API");
         }
     }
 }

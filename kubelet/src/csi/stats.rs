@@ -1,4 +1,4 @@
-//! How full and how well volumes are, as their drivers say.
+//! Volume usage and health, as reported by CSI drivers.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ const GOOD_FOR: Duration = Duration::from_secs(60);
 /// Asks the driver of one volume now and then.
 pub struct Gauge {
     csi: Arc<Csi>,
-    last: Mutex<Option<(Instant, Told)>>,
+    last: Mutex<Option<(Instant, VolumeStats)>>,
 }
 
 impl Gauge {
@@ -31,12 +31,12 @@ impl Gauge {
     }
 
     /// What the driver says of the volume that a pod sees there.
-    pub async fn look(&self, target: &Path) -> Told {
+    pub async fn measure(&self, target: &Path) -> VolumeStats {
         let last = *self.last.lock();
         if let Some((_, told)) = last.filter(|(at, _)| at.elapsed() < GOOD_FOR) {
             return told;
         }
-        let told = self.csi.look(target).await;
+        let told = self.csi.measure(target).await;
         *self.last.lock() = Some((Instant::now(), told));
         told
     }
@@ -44,7 +44,7 @@ impl Gauge {
 
 /// What a driver says of a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct VolumeStats {
     /// What it has; none where the driver does not say.
     pub room: Option<FileSystem>,
     /// Whether something is wrong with it, where the driver knows.
@@ -53,11 +53,11 @@ pub struct Told {
 
 impl Csi {
     /// Asks the driver of a volume that a pod sees there. Nothing is known of what is no driver's, nor where it cannot say.
-    async fn look(&self, target: &Path) -> Told {
-        let Some(record) = target.parent().and_then(records::read) else { return Told::default() };
-        let Ok(driver) = self.driver(&record.driver_name) else { return Told::default() };
+    async fn measure(&self, target: &Path) -> VolumeStats {
+        let Some(record) = target.parent().and_then(records::read) else { return VolumeStats::default() };
+        let Ok(driver) = self.driver(&record.driver_name) else { return VolumeStats::default() };
         if !driver.can(rpc::Type::GetVolumeStats) {
-            return Told::default();
+            return VolumeStats::default();
         }
         let staging = records::staging(&self.root, &record.driver_name, &record.volume_handle).join(GLOBAL_MOUNT);
         let request = NodeGetVolumeStatsRequest {
@@ -68,14 +68,14 @@ impl Csi {
         match driver.stats(request).await {
             Ok(said) => told(&said, driver.can(rpc::Type::VolumeCondition)),
             Err(error) => {
-                tracing::debug!(volume = record.name, error, "a driver does not say how full its volume is");
-                Told::default()
+                tracing::debug!(volume = record.name, error, "cannot get volume stats from the CSI driver");
+                VolumeStats::default()
             }
         }
     }
 }
 
-fn told(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> Told {
+fn told(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
     let of = |unit: Unit| said.usage.iter().find(|usage| usage.unit() == unit);
     let amount = |value: i64| u64::try_from(value).unwrap_or(0);
     let room = |bytes: &VolumeUsage| FileSystem {
@@ -85,7 +85,7 @@ fn told(said: &NodeGetVolumeStatsResponse, knows_condition: bool) -> Told {
         inodes_free: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.available)),
     };
     let condition = said.volume_condition.as_ref().filter(|_| knows_condition);
-    Told { room: of(Unit::Bytes).map(room), is_abnormal: condition.map(|condition| condition.abnormal) }
+    VolumeStats { room: of(Unit::Bytes).map(room), is_abnormal: condition.map(|condition| condition.abnormal) }
 }
 
 #[cfg(test)]
@@ -102,8 +102,8 @@ mod tests {
             volume_condition: Some(VolumeCondition { abnormal: true, message: "slow".to_owned() }),
         };
         let room = FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
-        assert_eq!(told(&said, true), Told { room: Some(room), is_abnormal: Some(true) });
+        assert_eq!(told(&said, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
         assert_eq!(told(&said, false).is_abnormal, None, "who cannot know says nothing");
-        assert_eq!(told(&NodeGetVolumeStatsResponse::default(), true), Told::default());
+        assert_eq!(told(&NodeGetVolumeStatsResponse::default(), true), VolumeStats::default());
     }
 }

@@ -1,4 +1,4 @@
-//! Volumes with a driver whose volumes are folders with one file.
+//! Tests of CSI volumes with a mock driver whose volumes are directories with one file.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -109,7 +109,7 @@ impl Csi {
             health: NodeHealth::default(),
             own: OwnNode::unknown(),
             drivers: Mutex::default(),
-            turns: Turns::default(),
+            locks: KeyLocks::default(),
             staged: Mutex::default(),
             published: Mutex::default(),
             beyond_limit: Mutex::default(),
@@ -162,7 +162,7 @@ async fn a_volume_that_is_shown_again_is_the_groups_and_stays_if_that_fails() {
     let group = nix::unistd::getgid().as_raw();
     let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}})).unwrap();
     let volume: Volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
-    let wanted = Wanted::inline(&pod, &volume).unwrap();
+    let wanted = VolumeSpec::inline(&pod, &volume).unwrap();
     let (client, tokens) = (csi.client.clone(), Tokens::default());
     let mount = async |is_refresh| {
         let access = Access { client: &client, tokens: &tokens, csi: &csi, is_refresh };
@@ -182,7 +182,7 @@ async fn a_volume_that_is_one_too_many_is_known_by_its_attachment() {
     let root = tempfile::tempdir().unwrap();
     let source = json!({"driver": "folders", "volumeHandle": "h"});
     let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
-    let wanted = Wanted::persistent(&volume, false).unwrap();
+    let wanted = VolumeSpec::persistent(&volume, false).unwrap();
     for (error, expected) in [(json!({"errorCode": 8}), true), (json!({"errorCode": 5}), false), (json!({}), false)] {
         let attachment = json!({"status": {"attachError": error}});
         let client = testing::client(&[(VOLUME_ATTACHMENTS, "", &wanted.attachment("n"), attachment)]);
@@ -198,7 +198,7 @@ async fn a_volume_is_made_usable_once_and_taken_back_unless_that_was_refused() {
     let csi = node(root.path(), &driver, &spec).await;
     let source = json!({"driver": "folders", "volumeHandle": "h"});
     let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
-    let wanted = Wanted::persistent(&volume, false).unwrap();
+    let wanted = VolumeSpec::persistent(&volume, false).unwrap();
     let (client, tokens) = (csi.client.clone(), Tokens::default());
     let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
     let mount = async |pod: &str| {

@@ -1,4 +1,4 @@
-//! Which devices there are, who has them, and which a container gets. Pure.
+//! The node's devices, their current allocations, and the choice of devices for a container. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use kontiki_proto::deviceplugin::{ContainerAllocateResponse, Device};
 use serde_json::{Value, json};
 
 use crate::{
-    placement::{Nodes, Wish, bit, wish},
     pods::model,
+    topology_manager::{Hints, Nodes, bit, hints},
 };
 
 /// What a plugin says of a device that can be used.
@@ -81,7 +81,7 @@ impl Inventory {
     }
 
     /// Which nodes the devices of containers may come from: a wish for each resource that lies near some.
-    pub fn wishes(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Wish> {
+    pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
         let (mut passing, mut lasting) = (BTreeMap::<String, usize>::new(), BTreeMap::<String, usize>::new());
         for spec in containers {
             for (resource, amount) in self.wants(pod, spec) {
@@ -98,19 +98,19 @@ impl Inventory {
             let all = lasting.entry(resource).or_default();
             *all = amount.max(*all);
         }
-        let of = |(resource, amount): (&String, &usize)| self.wish(pod, containers.first()?, resource, *amount);
+        let of = |(resource, amount): (&String, &usize)| self.hints(pod, containers.first()?, resource, *amount);
         lasting.iter().filter_map(of).collect()
     }
 
     /// Which nodes so many devices may come from; none where that does not matter.
-    fn wish(&self, pod: &Pod, spec: &ContainerSpec, resource: &str, amount: usize) -> Option<Wish> {
+    fn hints(&self, pod: &Pod, spec: &ContainerSpec, resource: &str, amount: usize) -> Option<Hints> {
         let near: BTreeMap<&String, Nodes> =
             self.resources.get(resource)?.iter().map(|device| (&device.id, nodes(device))).collect();
         let all = near.values().fold(0, |all, nodes| all | nodes);
         if all == 0 {
             return None;
         }
-        let Ok(choice) = self.choose(pod, spec, resource, amount, None) else { return Some(Wish::new()) };
+        let Ok(choice) = self.choose(pod, spec, resource, amount, None) else { return Some(Hints::new()) };
         let is_on = |nodes: Nodes, device: &String| near.get(device).is_some_and(|own| own & nodes != 0);
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         let has = |nodes: Nodes| count(near.values().filter(|own| **own & nodes != 0).count());
@@ -120,7 +120,7 @@ impl Inventory {
             let is_kept = choice.kept.iter().all(|device| near.get(device) == Some(&0) || is_on(nodes, device));
             if is_kept { count(of_both.count()) } else { 0 }
         };
-        Some(wish(all, count(amount), has, has_free))
+        Some(hints(all, count(amount), has, has_free))
     }
 
     /// The devices from which a container may get so many, of these nodes as far as they have some; in Kubernetes' words why
@@ -272,11 +272,11 @@ mod tests {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", HEALTHY), ("d", "Unhealthy")]);
         let one = pod("1", 0, 2);
         let main = &model::containers(&one)[0];
-        assert!(all.wishes(&one, &[main]).is_empty(), "they lie anywhere");
+        assert!(all.topology_hints(&one, &[main]).is_empty(), "they lie anywhere");
         for (device, id) in all.resources.get_mut(GPU).unwrap().iter_mut().zip([0, 1, 1, 0]) {
             device.topology = Some(TopologyInfo { nodes: vec![NumaNode { id }] });
         }
-        assert_eq!(all.wishes(&one, &[main]), [[(0b11, false), (0b10, true)]]);
+        assert_eq!(all.topology_hints(&one, &[main]), [[(0b11, false), (0b10, true)]]);
         let choose = |near| all.choose(&one, main, GPU, 2, Some(near)).unwrap();
         assert_eq!(choose(0b10), Choice { free: ["b", "c"].map(str::to_owned).into(), ..Choice::default() });
         let far = Choice { kept: ["a".to_owned()].into(), free: ["b", "c"].map(str::to_owned).into() };

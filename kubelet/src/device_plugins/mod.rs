@@ -1,10 +1,11 @@
-//! Device plugins: GPUs, network cards and whatever else vendors bring to containers.
+//! Device plugins: GPUs, network cards and other vendor devices for containers.
 //!
-//! In: plugins that register at a socket in `device-plugins`, and containers that ask for a resource of theirs, such as
-//! `nvidia.com/gpu`. Out: how many devices the node has, and what a container needs to use those that it gets.
-//! [`inventory`] decides who gets which, [`records`] are on the disk, [`registration`] follows plugins, [`pod_resources`]
-//! tells others on the node.
-//! Invariant: a device belongs to one container at a time, also after the kubelet started again.
+//! Plugins register at a socket in `device-plugins`, and containers request their resources, such as `nvidia.com/gpu`. This
+//! module reports the node's device capacity and returns what a container needs to use its devices. [`inventory`] allocates
+//! devices, [`records`] holds the state on disk, [`registration`] watches plugins, and [`pod_resources`] serves the PodResources
+//! API.
+//! Invariant: a device is allocated to one container at a time, also across kubelet restarts.
+//!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/>
 
 mod inventory;
@@ -37,8 +38,8 @@ use self::inventory::{Choice, Held, Inventory};
 use crate::{
     Options,
     health::NodeHealth,
-    placement::{Nodes, Wish},
     pods::model,
+    topology_manager::{Hints, Nodes},
 };
 
 /// Folder of plugins' sockets, below the kubelet's own.
@@ -76,7 +77,7 @@ impl DevicePlugins {
     pub fn new(options: &Options, health: &NodeHealth, cancel: &CancellationToken) -> Arc<Self> {
         let folder = options.root.join(FOLDER);
         let inventory = records::read(&folder).unwrap_or_else(|error| {
-            tracing::error!(%error, "it is not known any more which container has which device; restart pods that have some");
+            tracing::error!(%error, "cannot read the device allocations; restart the pods that use devices");
             Inventory::default()
         });
         Arc::new(Self {
@@ -92,8 +93,8 @@ impl DevicePlugins {
     }
 
     /// Which nodes of the machine the devices of containers may come from: a wish for each resource that lies near some.
-    pub fn wishes(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Wish> {
-        self.inventory.lock().wishes(pod, containers)
+    pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
+        self.inventory.lock().topology_hints(pod, containers)
     }
 
     /// What a container needs for its devices, which are made ready for it.
@@ -117,7 +118,7 @@ impl DevicePlugins {
     }
 
     /// Adds to a pod's status how the devices of its containers are.
-    pub fn tell_state(&self, uid: &str, status: &mut Value) {
+    pub fn add_health_to_status(&self, uid: &str, status: &mut Value) {
         let inventory = self.inventory.lock();
         for container in status["containerStatuses"].as_array_mut().into_iter().flatten() {
             let state = inventory.state_of(uid, container["name"].as_str().unwrap_or_default());
@@ -154,7 +155,7 @@ impl DevicePlugins {
         let wants = self.inventory.lock().wants(pod, spec);
         for (resource, amount) in wants {
             let choice = self.inventory.lock().choose(pod, spec, &resource, amount, near)?;
-            let plugin = self.plugin(&resource).ok_or_else(|| format!("no plugin answers for {resource}"))?;
+            let plugin = self.plugin(&resource).ok_or_else(|| format!("no device plugin is registered for {resource}"))?;
             let devices = preferred(&plugin, choice, amount).await?;
             let needs = needs(&plugin, &devices).await?;
             let held = Held { pod: model::uid(pod).to_owned(), container: spec.name.clone(), resource, devices, needs };
@@ -170,12 +171,12 @@ impl DevicePlugins {
 
     fn record(&self) {
         if let Err(error) = records::write(&self.folder, &self.inventory.lock()) {
-            tracing::error!(%error, "cannot write down which container has which device");
+            tracing::error!(%error, "cannot save the device allocations");
         }
     }
 
     /// Tells the node's status what there is.
-    fn tell(&self) {
+    fn notify(&self) {
         self.health.set_devices(self.inventory.lock().amounts());
         self.changed.notify_one();
     }

@@ -1,4 +1,4 @@
-//! Tells others on the node which devices and processors there are and whose they are: exporters of figures ask here.
+//! The PodResources API: reports the node's devices and CPUs and their allocations to local clients such as metrics exporters.
 //!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/#monitoring-device-plugin-resources>
 
@@ -30,7 +30,7 @@ const SOCKET: &str = "kubelet.sock";
 pub async fn run(folder: PathBuf, pods: Pods, drivers: Drivers, cancel: CancellationToken) {
     let listener = match listen(&folder.join(SOCKET)) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, "nobody on the node is told whose devices are whose"),
+        Err(error) => return tracing::error!(%error, "cannot start the PodResources API"),
     };
     let incoming = Box::pin(stream::unfold(listener, |listener| async {
         let accepted = listener.accept().await.map(|(stream, _)| stream);
@@ -39,7 +39,7 @@ pub async fn run(folder: PathBuf, pods: Pods, drivers: Drivers, cancel: Cancella
     let lister = PodResourcesListerServer::new(Lister { pods, drivers });
     let server = tonic::transport::Server::builder().add_service(lister);
     if let Err(error) = server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await {
-        tracing::error!(%error, "nobody on the node is told any more whose devices are whose");
+        tracing::error!(%error, "the PodResources API stopped");
     }
 }
 
@@ -84,7 +84,7 @@ fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
         ContainerResources {
             name: name.clone(),
             devices: devices.collect(),
-            cpu_ids: drivers.processors.own(model::uid(pod), name).into_iter().map(i64::from).collect(),
+            cpu_ids: drivers.cpu_manager.own(model::uid(pod), name).into_iter().map(i64::from).collect(),
             memory: drivers.memory.held_by(model::uid(pod), name),
             dynamic_resources: drivers.claims.held_by(pod, spec),
         }
@@ -115,7 +115,7 @@ impl PodResourcesLister for Lister {
         metrics::exporter_asked("get_allocatable", false);
         let inventory = self.drivers.devices.inventory.lock();
         let devices = inventory.resources.keys().flat_map(|resource| grouped(&inventory, resource, |_| true)).collect();
-        let cpu_ids = self.drivers.processors.allocatable().into_iter().map(i64::from).collect();
+        let cpu_ids = self.drivers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
         Ok(Response::new(AllocatableResourcesResponse { devices, cpu_ids, memory: self.drivers.memory.allocatable() }))
     }
 

@@ -1,4 +1,4 @@
-//! Which container has which device, on the disk.
+//! The checkpoint of device allocations on disk.
 
 use std::{collections::BTreeMap, io, path::Path};
 

@@ -1,4 +1,4 @@
-//! Follows plugins: they register at the kubelet's socket, and say again and again which devices they have.
+//! Registers device plugins at the kubelet's socket and watches their device lists.
 
 use std::{
     fs, io,
@@ -40,18 +40,20 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     let listener = match listen(&plugins.folder) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, "device plugins cannot register; pods get no devices of theirs"),
+        Err(error) => {
+            return tracing::error!(%error, "cannot start the device plugin registration server; pods get no plugin devices");
+        }
     };
     // A resource whose plugin does not come back must not look as if it were there.
-    plugins.tell();
+    plugins.notify();
     let incoming = Box::pin(stream::unfold(listener, |listener| async {
         let accepted = listener.accept().await.map(|(stream, _)| stream);
         Some((accepted, listener))
     }));
-    let service = RegistrationServer::new(Door(plugins));
+    let service = RegistrationServer::new(RegistrationService(plugins));
     let server = tonic::transport::Server::builder().add_service(service);
     if let Err(error) = server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await {
-        tracing::error!(%error, "device plugins can no longer register");
+        tracing::error!(%error, "the device plugin registration server stopped");
     }
 }
 
@@ -64,7 +66,7 @@ fn listen(folder: &Path) -> io::Result<UnixListener> {
 }
 
 /// Where plugins register.
-struct Door(Arc<DevicePlugins>);
+struct RegistrationService(Arc<DevicePlugins>);
 
 /// Why a plugin for a resource is not taken.
 fn refusal(versions: &[String], name: &str) -> Option<String> {
@@ -79,11 +81,11 @@ fn refusal(versions: &[String], name: &str) -> Option<String> {
 }
 
 #[async_trait]
-impl Registration for Door {
+impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let RegisterRequest { version, endpoint, resource_name, .. } = request.into_inner();
         if let Some(refusal) = refusal(&[version], &resource_name) {
-            tracing::warn!(resource = resource_name, refusal, "a device plugin cannot register");
+            tracing::warn!(resource = resource_name, error = refusal, "a device plugin cannot register");
             return Err(Status::unknown(refusal));
         }
         let endpoint = self.0.folder.join(endpoint);
@@ -149,10 +151,10 @@ impl DevicePlugins {
         self.plugins.lock().insert(resource.clone(), plugin);
         // One that never tells its devices has none.
         self.inventory.lock().resources.entry(resource.clone()).or_default();
-        self.tell();
+        self.notify();
         // Some look for their devices before they say anything, for as long as that takes.
         let told = client.list_and_watch(Empty {}).await.inspect_err(|status| {
-            tracing::warn!(resource, error = plugin::words(status), "a device plugin does not tell its devices");
+            tracing::warn!(resource, error = plugin::words(status), "cannot list the devices of a device plugin");
         });
         let mut devices = stream::iter(told.map(Response::into_inner)).flatten();
         let is_newest = || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);
@@ -163,21 +165,21 @@ impl DevicePlugins {
             }
             self.inventory.lock().resources.insert(resource.clone(), list.devices);
             self.record();
-            self.tell();
+            self.notify();
         }
         if !is_newest() {
             return;
         }
-        tracing::warn!(resource, "a device plugin is gone");
+        tracing::warn!(resource, "a device plugin disconnected");
         self.plugins.lock().remove(&resource);
         if let Some(devices) = self.inventory.lock().resources.get_mut(&resource) {
             devices.iter_mut().for_each(|device| device.health = "Unhealthy".into());
         }
-        self.tell();
+        self.notify();
         tokio::time::sleep(PATIENCE).await;
         if self.plugins.lock().get(&resource).is_none() {
             self.inventory.lock().resources.insert(resource, Vec::new());
-            self.tell();
+            self.notify();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The way to a driver: calls, in the newest version that it speaks.
+//! Client for a DRA driver, using the newest API version that the driver supports.
 
 use std::{
     collections::BTreeMap,
@@ -30,11 +30,11 @@ pub struct Driver {
     pub channel: Channel,
     /// Cancelled once it is forgotten.
     pub gone: CancellationToken,
-    way: Way,
+    way: Client,
 }
 
 #[derive(Clone)]
-enum Way {
+enum Client {
     V1(V1<Channel>),
     V1Beta1(V1Beta1<Channel>),
 }
@@ -45,9 +45,9 @@ impl Driver {
         let speaks = |version: &str| versions.iter().any(|own| own == version);
         let channel = plugin::channel(endpoint);
         let way = if speaks("v1.DRAPlugin") {
-            Way::V1(V1::new(channel.clone()))
+            Client::V1(V1::new(channel.clone()))
         } else if speaks("v1beta1.DRAPlugin") {
-            Way::V1Beta1(V1Beta1::new(channel.clone()))
+            Client::V1Beta1(V1Beta1::new(channel.clone()))
         } else {
             let all = versions.join(", ");
             return Err(format!("none of the DRA gRPC services in supported versions {all} are supported"));
@@ -59,8 +59,8 @@ impl Driver {
     pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
         let answer = match self.way.clone() {
-            Way::V1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
-            Way::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
+            Client::V1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
+            Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
         };
         let answer = answer.map_err(|status| format!("NodePrepareResources: {}", plugin::words(&status)))?;
         let device = |device: kontiki_proto::dra::v1::Device| Device {
@@ -81,14 +81,14 @@ impl Driver {
     pub async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
         let answer = match self.way.clone() {
-            Way::V1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
-            Way::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
+            Client::V1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
+            Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
         };
         let mut answer = answer.map_err(|status| format!("NodeUnprepareResources: {}", plugin::words(&status)))?;
         match answer.claims.remove(&claim.uid) {
             Some(done) if done.error.is_empty() => Ok(()),
             Some(done) => Err(format!("NodeUnprepareResources failed for ResourceClaim {}: {}", claim.name, done.error)),
-            None => Err(format!("NodeUnprepareResources says nothing of ResourceClaim {}", claim.name)),
+            None => Err(format!("NodeUnprepareResources returned no result for ResourceClaim {}", claim.name)),
         }
     }
 }
@@ -101,7 +101,7 @@ mod tests {
     async fn the_newest_version_counts() {
         let with = |versions: &[&str]| {
             let versions: Vec<_> = versions.iter().map(|version| (*version).to_owned()).collect();
-            Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.way, Way::V1(_)))
+            Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.way, Client::V1(_)))
         };
         assert_eq!(with(&["v1beta1.DRAPlugin", "v1.DRAPlugin"]), Ok(true));
         assert_eq!(with(&["v1beta1.DRAPlugin"]), Ok(false));

@@ -1,7 +1,8 @@
-//! How claimed devices are, as their drivers say.
+//! Health of claimed devices, as reported by their DRA drivers.
 //!
-//! In: what drivers tell as long as somebody listens. Out: the state of a device; of one that its driver has said nothing about
-//! for some time, nobody knows it.
+//! Drivers stream health updates while the kubelet is connected. A device's health is unknown once its driver has not reported it
+//! for some time.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#device-health-monitoring>
 
 use std::{
@@ -29,19 +30,19 @@ const MESSAGE_MAX: usize = 1024;
 
 /// What a driver has said of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Word {
+struct Report {
     state: &'static str,
     message: String,
     good_for: Duration,
 }
 
 /// A device by its pool and its name there, and when its driver spoke of it last.
-type Words = BTreeMap<(String, String), (Word, Instant)>;
+type Reports = BTreeMap<(String, String), (Report, Instant)>;
 
 /// What drivers have said, by their sockets.
 #[derive(Default)]
 pub struct Health {
-    said: Mutex<BTreeMap<PathBuf, Words>>,
+    said: Mutex<BTreeMap<PathBuf, Reports>>,
     /// Rung when a device is in another state.
     changed: Notify,
 }
@@ -94,7 +95,7 @@ impl Health {
     }
 }
 
-fn word(said: &DeviceHealth) -> Word {
+fn word(said: &DeviceHealth) -> Report {
     let state = match said.health() {
         HealthStatus::Healthy => "Healthy",
         HealthStatus::Unhealthy => "Unhealthy",
@@ -106,7 +107,7 @@ fn word(said: &DeviceHealth) -> Word {
         message.push_str("...");
     }
     let seconds = u64::try_from(said.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
-    Word { state, message, good_for: seconds.map_or(GOOD_FOR, Duration::from_secs) }
+    Report { state, message, good_for: seconds.map_or(GOOD_FOR, Duration::from_secs) }
 }
 
 impl Claims {

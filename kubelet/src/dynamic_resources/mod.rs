@@ -1,15 +1,16 @@
-//! Devices that pods claim: dynamic resource allocation.
+//! Dynamic resource allocation (DRA): the devices that pods claim.
 //!
-//! In: drivers that register as plugins, and claims that the scheduler gave devices to. Out: the names under which the runtime
-//! finds what a container needs for them. [`records`] are on the disk, [`driver`] speaks with drivers.
-//! Invariant: a driver has taken a claim's devices back before the API hears that the last pod with that claim has ended.
+//! Prepares the ResourceClaims that the scheduler allocated, through drivers that register as kubelet plugins, and returns the
+//! CDI device names for the runtime. [`records`] holds the state on disk, and [`driver`] calls the drivers.
+//! Invariant: a claim is unprepared before the last pod that uses it is reported to the API as terminated.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
 mod driver;
 mod health;
 mod records;
 pub mod slices;
-mod telling;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +35,7 @@ use self::{
     health::Health,
     records::{Device, Prepared},
 };
-use crate::{Options, plugins::Host, pods::model, turns::Turns};
+use crate::{Options, key_locks::KeyLocks, plugins::Host, pods::model};
 
 /// First and longest pause before a driver is asked again to take devices back.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -51,7 +52,7 @@ pub struct Claims {
     /// How devices are.
     health: Health,
     /// What is asked about a claim is asked in turn: a pod that ends and one that begins may share it.
-    turns: Turns,
+    locks: KeyLocks,
     /// Cancelled when the kubelet ends.
     cancel: CancellationToken,
 }
@@ -60,7 +61,7 @@ impl Claims {
     /// No driver yet; what was made ready for pods is known.
     pub fn new(options: &Options, cancel: &CancellationToken) -> Arc<Self> {
         let prepared = records::read(&options.root).unwrap_or_else(|error| {
-            tracing::error!(%error, "it is not known any more which claims are ready; their drivers will be asked again");
+            tracing::error!(%error, "cannot read the prepared ResourceClaims; they will be prepared again");
             BTreeMap::new()
         });
         Arc::new(Self {
@@ -70,7 +71,7 @@ impl Claims {
             drivers: Mutex::default(),
             prepared: Mutex::new(prepared),
             health: Health::default(),
-            turns: Turns::default(),
+            locks: KeyLocks::default(),
             cancel: cancel.clone(),
         })
     }
@@ -86,7 +87,7 @@ impl Claims {
         let namespace = model::namespace(pod);
         let mut turns = Vec::new();
         for name in &all {
-            turns.push(self.turns.of(&format!("{namespace}/{name}")).await);
+            turns.push(self.locks.lock(&format!("{namespace}/{name}")).await);
         }
         let mut by_driver: BTreeMap<String, Vec<ClaimName>> = BTreeMap::new();
         for name in all.into_iter().filter(|name| !self.is_ready(pod, name)) {
@@ -99,7 +100,7 @@ impl Claims {
             let mut prepared = self.driver(&driver)?.prepare(&claims).await?;
             for claim in claims {
                 let devices = prepared.remove(&claim.uid);
-                let devices = devices.unwrap_or_else(|| Err("the driver says nothing of it".to_owned()));
+                let devices = devices.unwrap_or_else(|| Err("the driver returned no result for it".to_owned()));
                 let devices =
                     devices.map_err(|error| format!("NodePrepareResources failed for ResourceClaim {}: {error}", claim.name))?;
                 if let Some(known) = self.prepared.lock().get_mut(&claim.uid) {
@@ -175,7 +176,7 @@ impl Claims {
     pub async fn release(&self, uid: &str) {
         let mut pause = RETRY.0;
         while let Err(error) = self.try_release(|pod| pod != uid).await {
-            tracing::warn!(pod_uid = uid, error, "a claim's devices cannot be given back yet; trying again");
+            tracing::warn!(pod_uid = uid, error, "cannot unprepare a ResourceClaim; retrying");
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY.1);
         }
@@ -184,7 +185,7 @@ impl Claims {
     /// Takes back what other pods had than those that are there.
     pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
         if let Err(error) = self.try_release(is_there).await {
-            tracing::warn!(error, "a claim's devices cannot be given back");
+            tracing::warn!(error, "cannot unprepare a ResourceClaim");
         }
     }
 
@@ -205,7 +206,7 @@ impl Claims {
     }
 
     async fn give_back(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
-        let _turn = self.turns.of(&format!("{}/{}", claim.namespace, claim.name)).await;
+        let _turn = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
         let drivers: Vec<String> = {
             let mut prepared = self.prepared.lock();
             let Some(known) = prepared.get_mut(&claim.uid) else { return Ok(()) };
@@ -234,7 +235,7 @@ impl Claims {
 
     fn record(&self) {
         if let Err(error) = records::write(&self.folder, &self.prepared.lock()) {
-            tracing::error!(%error, "cannot write down which claims are ready");
+            tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which claims are ready for which pods, on the disk.
+//! The checkpoint on disk of which ResourceClaims are prepared for which pods.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! What drivers offered on this node goes when they do: nobody else would notice.
+//! Deletes a DRA driver's ResourceSlices for this node when the driver is gone, which only the kubelet can detect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ impl Claims {
     pub(super) async fn remove_slices(&self, driver: Option<&str>) {
         tokio::time::sleep(PATIENCE).await;
         while let Err(error) = self.try_remove_slices(driver).await {
-            tracing::debug!(%error, "what a driver offered is still there; trying again");
+            tracing::debug!(%error, "cannot delete a driver's ResourceSlices; retrying");
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -42,7 +42,7 @@ impl Claims {
                 continue;
             }
             let name = slice["metadata"]["name"].as_str().unwrap_or_default();
-            tracing::info!(driver = of, name, "what a driver offered goes with it");
+            tracing::info!(driver = of, name, "deleting a ResourceSlice of an unregistered driver");
             match self.client.delete(RESOURCE_SLICES, "", name, &DeleteOptions::default()).await {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}

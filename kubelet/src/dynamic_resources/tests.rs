@@ -1,4 +1,4 @@
-//! What the kubelet asks of drivers, and what their answers make of a container.
+//! Tests of the kubelet's requests to DRA drivers, and of how their responses apply to a container.
 
 #![allow(clippy::unwrap_used)]
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -97,7 +97,7 @@ fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
         drivers: Mutex::new([("d".to_owned(), vec![Driver::new(socket, &["v1.DRAPlugin".to_owned()]).unwrap()])].into()),
         prepared: Mutex::new(records::read(root).unwrap()),
         health: Health::default(),
-        turns: Turns::default(),
+        locks: KeyLocks::default(),
         cancel: CancellationToken::new(),
     }
 }
@@ -143,7 +143,7 @@ async fn a_driver_is_asked_again_after_a_restart() {
         }
         assert_eq!(named(), [format!("d gpu a/b={start}")]);
         let mut status = json!({"containerStatuses": [{"name": "a"}]});
-        claims.tell_state(&pod, &mut status);
+        claims.add_health_to_status(&pod, &mut status);
         let resources = json!([{"resourceID": format!("a/b={start}"), "health": "Unknown"}]);
         let wanted = json!([{"name": "claim:gpu", "resources": resources}]);
         assert_eq!(status["containerStatuses"][0]["allocatedResourcesStatus"], wanted);

@@ -1,4 +1,5 @@
-//! Who has written more than it may, whatever the node has left. Pure.
+//! Finds pods that exceed their ephemeral storage limits, regardless of the node's free space. Pure.
+//!
 //! <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#resource-emphemeralstorage-consumption>
 
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity as QuantityText};

@@ -1,4 +1,4 @@
-//! What is left on the node, and what a pod uses.
+//! Measures the node's available resources and a pod's usage.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -11,10 +11,10 @@ use super::{
 use crate::{
     Options,
     allocatable::allocatable,
-    disk,
+    dir_size, disk,
     pods::{config, model},
     runtime::{FileSystem, SandboxState},
-    sizes, volumes,
+    volumes,
 };
 
 /// Measures the node.
@@ -78,12 +78,12 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     }
     for container in &mut one.containers {
         // Of all its runs.
-        let (bytes, inodes) = sizes::of(config::log_directory(options, &pod).join(&container.name)).await;
+        let (bytes, inodes) = dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
         container.disk += bytes;
         one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
     }
     for (name, folder, in_memory) in empty_dirs(options, &pod) {
-        let (bytes, inodes) = sizes::of(folder).await;
+        let (bytes, inodes) = dir_size::of(folder).await;
         one.empty_dirs.push((name, bytes));
         if !in_memory {
             one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);

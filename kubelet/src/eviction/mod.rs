@@ -1,14 +1,15 @@
-//! Eviction: pods go before the node runs out of memory or disk, and when they write more than they may.
+//! Eviction manager: evicts pods before the node runs out of memory or disk, and when they exceed their storage limits.
 //!
-//! In: what is left on the node and what pods use, every ten seconds. Out: the node's pressure conditions
-//! ([`shortage`], pure), what ended pods have left and unused images removed, and at most one pod at a time ended ([`rank`] and [`limits`], pure).
-//! What cannot be measured is no shortage.
+//! Every ten seconds it measures the node and its pods, sets the node's pressure conditions ([`pressure`], pure), reclaims the
+//! leftovers of terminated pods and unused images, and evicts at most one pod at a time ([`rank`] and [`limits`], pure). A signal
+//! that cannot be measured never causes pressure.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>
 
 mod limits;
 mod measure;
+mod pressure;
 pub mod rank;
-mod shortage;
 pub mod thresholds;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -17,15 +18,15 @@ use jiff::Timestamp;
 use kontiki_client::events::{EventType, Recorder};
 use tokio_util::sync::CancellationToken;
 
-pub use self::{measure::processes, shortage::Policy};
+pub use self::{measure::processes, pressure::Policy};
 use self::{
+    pressure::{Seen, Shortage},
     rank::PodUse,
-    shortage::{Seen, Shortage},
 };
 use crate::{
     Options,
     health::{NodeHealth, Pressure},
-    images::collect::Collector,
+    images::gc::Collector,
     metrics, node,
     pods::{Handle, model, model::Ended},
 };
@@ -58,7 +59,7 @@ impl Manager<'_> {
         let work = async {
             self.pods.synced().await;
             loop {
-                match self.look(&mut seen).await {
+                match self.synchronize(&mut seen).await {
                     Some(evicted) => self.until_gone(&evicted).await,
                     None => tokio::time::sleep(PERIOD).await,
                 }
@@ -71,9 +72,9 @@ impl Manager<'_> {
     }
 
     /// Measures once; returns a pod that must go.
-    async fn look(&self, seen: &mut Seen) -> Option<PodUse> {
+    async fn synchronize(&self, seen: &mut Seen) -> Option<PodUse> {
         let policy = &self.options.configuration.eviction;
-        let (pressures, short) = seen.judge(policy, &measure::node(self.options).await, Timestamp::now());
+        let (pressures, short) = seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
         self.health.set_pressures(pressures);
         if let Some(evicted) = self.beyond_limits().await {
             return Some(evicted);
@@ -123,7 +124,7 @@ impl Manager<'_> {
         if evicted.is_some() {
             metrics::evicted(shortage.signal.name());
         } else {
-            tracing::warn!(resource = shortage.signal.resource(), "the node is short of something, and no pod can be evicted");
+            tracing::warn!(resource = shortage.signal.resource(), "an eviction threshold is met, but no pod can be evicted");
         }
         evicted
     }

@@ -1,4 +1,5 @@
-//! Who goes first, and what it is told. Pure.
+//! Ranks pods for eviction and builds the eviction message. Pure.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#pod-selection-for-kubelet-eviction>
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
@@ -6,7 +7,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::quantity::Quantity;
 
-use super::{shortage::Shortage, thresholds::Signal};
+use super::{pressure::Shortage, thresholds::Signal};
 use crate::pods::{model, resize::sized};
 
 /// What a container uses.

@@ -1,4 +1,5 @@
-//! What is measured of a node, and how much of it must be left. Pure.
+//! Eviction signals and their thresholds. Pure.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#eviction-thresholds>
 
 use std::collections::BTreeMap;
@@ -74,14 +75,14 @@ impl Signal {
 
 /// The least that must be left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Least {
+pub enum ThresholdValue {
     /// So many.
     Amount(u64),
     /// Millionths of what there is.
     Part(u32),
 }
 
-impl std::fmt::Display for Least {
+impl std::fmt::Display for ThresholdValue {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Amount(amount) => write!(formatter, "{amount}"),
@@ -90,7 +91,7 @@ impl std::fmt::Display for Least {
     }
 }
 
-impl Least {
+impl ThresholdValue {
     /// In numbers, of a whole.
     pub fn of(self, capacity: u64) -> u64 {
         match self {
@@ -103,20 +104,20 @@ impl Least {
 }
 
 /// The least of each signal; one without is not watched.
-pub type Thresholds = BTreeMap<Signal, Least>;
+pub type Thresholds = BTreeMap<Signal, ThresholdValue>;
 
 /// Reads one threshold; none where it can never be met, which switches it off.
-pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<Least>), String> {
+pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>), String> {
     let known = SIGNALS.iter().find(|(_, name)| *name == signal);
-    let (signal, _) = known.ok_or_else(|| "this signal is not measured here".to_owned())?;
+    let (signal, _) = known.ok_or_else(|| "unsupported eviction signal".to_owned())?;
     if let Some(part) = text.strip_suffix('%') {
         let percent = part.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
-        let percent = percent.ok_or("a part is between 0% and 100%")?;
+        let percent = percent.ok_or("a percentage must be between 0% and 100%")?;
         let millionths = (percent * 10_000.0).round() as u32;
-        return Ok((*signal, (millionths > 0 && millionths < 1_000_000).then_some(Least::Part(millionths))));
+        return Ok((*signal, (millionths > 0 && millionths < 1_000_000).then_some(ThresholdValue::Part(millionths))));
     }
     let amount = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok()).filter(|amount| *amount > 0);
-    Ok((*signal, Some(Least::Amount(amount.ok_or("a threshold is a positive quantity or a part")?))))
+    Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or("a threshold must be a positive quantity or a percentage")?))))
 }
 
 /// What there is of something.
@@ -146,13 +147,13 @@ mod tests {
     #[test]
     fn thresholds_are_amounts_or_parts() {
         assert_eq!(defaults().len(), DEFAULTS.len());
-        assert_eq!(parse("memory.available", "100Mi"), Ok((Signal::Memory, Some(Least::Amount(100 << 20)))));
-        assert_eq!(parse("nodefs.available", "12.5%"), Ok((Signal::NodeFs, Some(Least::Part(125_000)))));
+        assert_eq!(parse("memory.available", "100Mi"), Ok((Signal::Memory, Some(ThresholdValue::Amount(100 << 20)))));
+        assert_eq!(parse("nodefs.available", "12.5%"), Ok((Signal::NodeFs, Some(ThresholdValue::Part(125_000)))));
         assert_eq!(parse("imagefs.available", "0%"), Ok((Signal::ImageFs, None)));
         assert_eq!(parse("imagefs.available", "100%"), Ok((Signal::ImageFs, None)));
         for (signal, text) in [("disk", "1"), ("memory.available", "-1"), ("memory.available", "0"), ("pid.available", "101%")] {
             assert!(parse(signal, text).is_err(), "{signal} {text}");
         }
-        assert_eq!(Least::Part(100_000).of(1000), 100);
+        assert_eq!(ThresholdValue::Part(100_000).of(1000), 100);
     }
 }

@@ -1,7 +1,8 @@
-//! Who may use an image that is there.
+//! Tracks which pods may use an image that is already on the node.
 //!
-//! One that anybody may pull, or that was brought by hand, is for every pod of the node. One that was pulled with credentials is for
-//! pods that have such credentials; another pod has to pull it for itself, and finds out whether the registry lets it.
+//! An image that was pulled anonymously or imported is available to every pod. An image that was pulled with credentials is
+//! available to pods with matching credentials; any other pod must pull it again, so that the registry authorizes it.
+//!
 //! <https://kubernetes.io/docs/concepts/containers/images/#ensureimagepullcredentialverification>
 
 use std::{
@@ -107,7 +108,8 @@ impl ImageAccess {
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
                 tracing::error!(
                     file = %file.display(), %error,
-                    "it is lost who may use the images of this node, so that pods have to pull them anew; if they may use all, remove the file and start again"
+                    "the image access records are corrupt, so pods must pull their images again; \
+                     to let all pods use all images, remove the file and restart"
                 );
                 Records { are_lost: true, ..Records::default() }
             }

@@ -1,4 +1,5 @@
-//! What an image says of itself: its OCI configuration.
+//! An image's OCI configuration.
+//!
 //! <https://github.com/opencontainers/image-spec/blob/main/config.md>
 
 use serde::{Deserialize, Serialize};
@@ -67,7 +68,7 @@ pub fn layers(bytes: &[u8], wanted: usize) -> Result<Vec<String>, String> {
         digits.len() == 64 && digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
     match listed.iter().find(|digest| !is_digest(digest)) {
-        Some(wrong) => Err(format!("its configuration lists a layer {wrong:?}, which is no digest")),
+        Some(wrong) => Err(format!("its configuration lists a layer {wrong:?}, which is not a digest")),
         None => Ok(listed),
     }
 }

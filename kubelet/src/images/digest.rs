@@ -1,4 +1,5 @@
-//! What registries call things by: the name of a hash function, and what it makes of their bytes.
+//! Content digests: the name of a hash algorithm and the hash of the content.
+//!
 //! <https://github.com/opencontainers/image-spec/blob/main/descriptor.md#digests>
 
 use sha2::{Digest, Sha256, Sha512};

@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use super::{
     ImageConfig, ImageRecord, ImageStore,
     archive::{Archive, is_tar_header, missing},
-    arrival::Arrival,
+    compression,
+    ingest::Ingest,
     layout::{self, Image, Layer, Platform},
-    name, packed,
+    name,
     tree::{at, invalid},
 };
 
@@ -82,7 +83,7 @@ impl Import<'_> {
         if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
             return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
         }
-        let spool = first.workshop().place();
+        let spool = first.staging().place();
         let mut images = merge_duplicates(layout::images(&self.open(source, &spool)?)?);
         if let Some(tag) = self.tag {
             let [image] = &mut images[..] else {
@@ -97,12 +98,12 @@ impl Import<'_> {
         let mut arrivals = Vec::new();
         for store in self.stores {
             let digests = |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
-            let of_store: Vec<_> = images.iter().map(|image| Arrival::new(store, digests(image))).collect();
+            let of_store: Vec<_> = images.iter().map(|image| Ingest::new(store, digests(image))).collect();
             self.unpack(images.iter().zip(&of_store).filter(|(image, _)| store.whole(&image.id).is_none()))?;
             arrivals.push(of_store);
         }
         in_parallel(arrivals.iter().collect(), self.stores.len(), |of_store| {
-            of_store.iter().zip(&imported.images).try_for_each(|(arrival, record)| arrival.finish(record.clone()).map(drop))
+            of_store.iter().zip(&imported.images).try_for_each(|(ingest, record)| ingest.finish(record.clone()).map(drop))
         })?;
         Ok(imported)
     }
@@ -115,7 +116,7 @@ impl Import<'_> {
             Source::Stream(stream) => return self.spool(stream, None, spool),
         };
         let mut file = File::open(path).map_err(at(path))?;
-        let head = packed::head(&mut file).map_err(at(path))?;
+        let head = compression::head(&mut file).map_err(at(path))?;
         let size = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
         if size.is_some() && is_tar_header(&head) { Archive::tar(path) } else { self.spool(head.chain(file), size, spool) }
     }
@@ -126,11 +127,11 @@ impl Import<'_> {
             None => invalid(format!("the compressed data is truncated or corrupt: {error}")),
         };
         let mut done = 0;
-        let mut tar = packed::decompress(packed::observe(source, |bytes| {
+        let mut tar = compression::decompress(compression::observe(source, |bytes| {
             done += bytes.len() as u64;
             (self.progress)(Progress::Reading { done, total });
         }))?;
-        let head = packed::head(&mut tar).map_err(unreadable)?;
+        let head = compression::head(&mut tar).map_err(unreadable)?;
         if head.is_empty() {
             return Err(invalid("not an image archive: it is empty"));
         }
@@ -148,18 +149,18 @@ impl Import<'_> {
     }
 
     /// Unpacks the layers that a store lacks.
-    fn unpack<'i>(&self, images: impl Iterator<Item = (&'i Image, &'i Arrival)>) -> io::Result<()> {
-        let mut needed: Vec<(&Arrival, &Layer)> = Vec::new();
-        for (image, arrival) in images {
-            for layer in image.layers.iter().filter(|layer| !arrival.has(&layer.digest)) {
+    fn unpack<'i>(&self, images: impl Iterator<Item = (&'i Image, &'i Ingest)>) -> io::Result<()> {
+        let mut needed: Vec<(&Ingest, &Layer)> = Vec::new();
+        for (image, ingest) in images {
+            for layer in image.layers.iter().filter(|layer| !ingest.has(&layer.digest)) {
                 if needed.iter().all(|(_, other)| other.digest != layer.digest) {
-                    needed.push((arrival, layer));
+                    needed.push((ingest, layer));
                 }
             }
         }
         let mut jobs = Vec::new();
-        for (arrival, layer) in needed {
-            jobs.push((arrival, &layer.digest, layer.member.as_ref().ok_or_else(|| missing(&layer.name))?));
+        for (ingest, layer) in needed {
+            jobs.push((ingest, &layer.digest, layer.member.as_ref().ok_or_else(|| missing(&layer.name))?));
         }
         // The largest is last, and so starts first.
         jobs.sort_by_key(|(_, _, member)| member.size);
@@ -168,8 +169,8 @@ impl Import<'_> {
             let done = done.fetch_add(bytes.len() as u64, Ordering::Relaxed) + bytes.len() as u64;
             (self.progress)(Progress::Unpacking { done, total });
         };
-        in_parallel(jobs, UNPACK_THREADS, |(arrival, digest, member)| {
-            arrival.unpack_stream(digest, packed::observe(member.open()?, &count))
+        in_parallel(jobs, UNPACK_THREADS, |(ingest, digest, member)| {
+            ingest.unpack_stream(digest, compression::observe(member.open()?, &count))
         })
     }
 }

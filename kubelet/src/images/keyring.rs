@@ -1,7 +1,8 @@
-//! Which credentials are for which image. Pure.
+//! Matches registry credentials to images. Pure.
 //!
-//! In: places as Docker's configuration files and providers of credentials name them, such as `*.example.com:5000/team`. Out:
-//! whether an image lies there. <https://kubernetes.io/docs/concepts/containers/images/#config-json>
+//! Patterns have the form used by Docker configuration files and credential providers, such as `*.example.com:5000/team`.
+//!
+//! <https://kubernetes.io/docs/concepts/containers/images/#config-json>
 
 /// Docker's own registry under the name that its clients write down.
 const DOCKER: (&str, &str) = ("index.docker.io", "docker.io");

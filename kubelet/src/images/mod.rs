@@ -1,37 +1,36 @@
-//! Images on the node: records of what is there, and layers unpacked once and shared by all containers.
+//! The node's image store: image records, and layers that are unpacked once and shared by all containers.
 //!
-//! In: manifests and layers from registries ([`pull`]) or archives. Out: the configuration of an image and
-//! the folders of its layers, lowest first. Everything lies in one folder: `images/<id>.json`,
-//! `layers/<digest>/`, and in `downloads/` a folder for each process that is at work. The stores of a local cluster keep their layers
-//! in one shared directory ([`pool`]).
-//! Invariant: a record is written only after all its layers are on disk, so that an image is there whole or
-//! not at all, whatever happens ([`arrival`]).
+//! Images come from registries ([`pull`]) or archives. The store returns an image's configuration and its layer directories,
+//! lowest first. Everything is stored in one directory: `images/<id>.json`, `layers/<digest>/`, and in `downloads/` one staging
+//! directory per active process. The stores of a local cluster keep their layers in one shared directory ([`pool`]).
+//! Invariant: a record is written only after all its layers are on disk, so an image is either complete or absent, even after a
+//! crash ([`ingest`]).
 
 pub mod access;
 mod archive;
-mod arrival;
-pub mod collect;
+mod compression;
 mod config;
 mod digest;
-mod fit;
+pub mod gc;
 mod import;
+mod ingest;
 mod keyring;
 mod layer;
+mod layer_variant;
 mod layout;
 pub mod name;
-mod packed;
 mod pax;
 mod pool;
 pub mod providers;
 mod pull;
 pub mod registries;
 mod registry;
+mod staging;
 mod store;
 #[cfg(test)]
 mod testing;
 pub(crate) mod tree;
 pub mod verification;
-mod workshop;
 mod zstd;
 
 pub use self::config::ImageConfig;

@@ -1,4 +1,4 @@
-//! Names of images, as Docker writes them: `nginx` is `docker.io/library/nginx:latest`.
+//! Parses and normalizes image references as Docker does: `nginx` is `docker.io/library/nginx:latest`.
 
 use oci_client::Reference;
 

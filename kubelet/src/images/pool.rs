@@ -22,11 +22,11 @@ use std::{
 };
 
 use super::{
-    fit,
+    compression,
     layer::Unpacked,
-    packed,
+    layer_variant,
+    staging::{self, StagedPath, StagingDir, if_there},
     tree::at,
-    workshop::{self, Unfinished, Workshop, if_there},
 };
 
 /// Extension of lease files.
@@ -37,7 +37,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// One process's handle to a pool.
 pub struct Pool {
     root: PathBuf,
-    workshop: Workshop,
+    staging: StagingDir,
 }
 
 /// Keeps layers and their variants from being deleted, until it is dropped or the process exits.
@@ -67,12 +67,12 @@ impl Pool {
         for directory in ["layers", "references", "locks"].map(|name| root.join(name)) {
             fs::create_dir_all(&directory).map_err(at(&directory))?;
         }
-        Ok(Self { root: root.to_owned(), workshop: Workshop::open(&root.join("downloads"))? })
+        Ok(Self { root: root.to_owned(), staging: StagingDir::open(&root.join("downloads"))? })
     }
 
     /// This process's staging directory, on the same mount as the layers.
-    pub fn workshop(&self) -> &Workshop {
-        &self.workshop
+    pub fn staging(&self) -> &StagingDir {
+        &self.staging
     }
 
     /// The directory of a layer or variant.
@@ -87,12 +87,12 @@ impl Pool {
 
     /// Serialises sweeps with the creation of leases and staging directories.
     fn lock(&self) -> io::Result<File> {
-        workshop::lock(&self.root.join("downloads"))
+        staging::lock(&self.root.join("downloads"))
     }
 
     /// Takes a lease on layers, which need not exist yet.
     pub fn lease(self: &Arc<Self>, layers: &[String]) -> io::Result<Lease> {
-        let file = self.workshop.folder().join(format!("{}.{LEASE}", uuid::Uuid::new_v4()));
+        let file = self.staging.folder().join(format!("{}.{LEASE}", uuid::Uuid::new_v4()));
         let lease = Lease { pool: Arc::clone(self), file };
         let _lock = self.lock()?;
         fs::write(&lease.file, layers.join("\n")).map_err(at(&lease.file))?;
@@ -108,13 +108,13 @@ impl Pool {
             return Ok(());
         }
         let mut position = 0_u64;
-        let packed = packed::observe(packed, |bytes| {
+        let packed = compression::observe(packed, |bytes| {
             position += bytes.len() as u64;
             // If this fails, a waiter unpacks the layer too, which is harmless.
             let _ = lock.write_at(&position.to_le_bytes(), 0);
         });
-        let [directory, metadata] = [(); 2].map(|()| self.workshop.place());
-        packed::unpack(packed, layer, &directory)?.write(&metadata)?;
+        let [directory, metadata] = [(); 2].map(|()| self.staging.place());
+        compression::unpack(packed, layer, &directory)?.write(&metadata)?;
         if self.has(layer) {
             return Ok(());
         }
@@ -126,7 +126,7 @@ impl Pool {
     /// Returns when the lock is taken, the layer exists, or the position that the holder writes to `lock` stops changing.
     fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
         let (mut last, mut since) = ([0; 8], Instant::now());
-        while !workshop::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
+        while !staging::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
             std::thread::sleep(Duration::from_millis(rand::random_range(10..40)));
             let mut position = [0; 8];
             lock.read_at(&mut position, 0)?;
@@ -157,7 +157,7 @@ impl Pool {
         if fs::read_to_string(&file).unwrap_or_else(|_| "unreadable".to_owned()) == text {
             return Ok(());
         }
-        let staged = self.workshop.place();
+        let staged = self.staging.place();
         let replace = || {
             let mut writer = File::create(&*staged)?;
             writer.write_all(text.as_bytes())?;
@@ -170,13 +170,13 @@ impl Pool {
 
     /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories of exited processes. Their
     /// files are deleted when the result is dropped.
-    pub fn sweep(&self, keep: &BTreeSet<String>) -> io::Result<Vec<Unfinished>> {
+    pub fn sweep(&self, keep: &BTreeSet<String>) -> io::Result<Vec<StagedPath>> {
         let (mut garbage, mut leased) = (Vec::new(), BTreeSet::new());
         let _lock = self.lock()?;
         // Leases are read before references, because a reference is written before its lease ends.
         for staging in list(&self.root.join("downloads"))? {
-            if File::open(&staging).and_then(|directory| workshop::try_lock(&directory)).unwrap_or(false) {
-                garbage.push(self.workshop.discard(&staging)?);
+            if File::open(&staging).and_then(|directory| staging::try_lock(&directory)).unwrap_or(false) {
+                garbage.push(self.staging.discard(&staging)?);
                 continue;
             }
             for file in list(&staging)?.iter().filter(|file| file.extension().is_some_and(|extension| extension == LEASE)) {
@@ -189,8 +189,8 @@ impl Pool {
         }
         for path in [list(&self.root.join("layers"))?, list(&self.root.join("locks"))?].concat() {
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            if !leased.contains(fit::origin(&name)) && !referenced.contains(&*name) {
-                garbage.push(self.workshop.discard(&path)?);
+            if !leased.contains(layer_variant::origin(&name)) && !referenced.contains(&*name) {
+                garbage.push(self.staging.discard(&path)?);
             }
         }
         Ok(garbage)

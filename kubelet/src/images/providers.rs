@@ -1,11 +1,13 @@
-//! Credentials from programs on the node: registries of clouds know their machines, and give them passwords that last for hours.
+//! Credential provider plugins: executables on the node that return registry credentials, typically passwords valid for hours
+//! that a cloud registry issues to its machines.
 //!
-//! In: an image's name, and the account of the pod that wants it. Out: what the programs that are for it say, remembered as long as
-//! they say. What a program was told of an account for is for pods of that account alone.
+//! Runs the providers that match an image, optionally with the pod's ServiceAccount, and caches each response for the duration
+//! that it specifies. Credentials obtained with a ServiceAccount are used only for pods of that ServiceAccount.
+//!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/kubelet-credential-provider/>
 
-mod account;
 mod configuration;
+mod service_account;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,13 +21,13 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::{io::AsyncWriteExt, process::Command, time::Instant};
 
-use self::{
-    account::Told,
-    configuration::{CacheType, Provider},
-};
 pub use self::{
-    account::{Account, Owner},
     configuration::Error,
+    service_account::{Account, Owner},
+};
+use self::{
+    configuration::{CacheType, Provider},
+    service_account::AccountInfo,
 };
 use super::fits;
 use crate::{configuration::span, metrics, runtime::RegistryAuth};
@@ -34,7 +36,7 @@ use crate::{configuration::span, metrics, runtime::RegistryAuth};
 const DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Answer {
+struct Response {
     api_version: String,
     cache_key_type: String,
     cache_duration: Option<String>,
@@ -95,25 +97,25 @@ impl Providers {
         for (provider, attributes) in
             self.fitting(repository).filter_map(|provider| Some((provider, provider.token_attributes.as_ref()?)))
         {
-            match Told::of(owner, attributes).await {
+            match AccountInfo::of(owner, attributes).await {
                 Ok(Some(told)) => {
                     let logins = self.of(provider, repository, Some(&told)).await;
                     found.extend(logins.into_iter().map(|auth| (auth, told.uid.clone())));
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(provider = provider.name, image = repository, error, "nothing is known of the pod's account");
+                    tracing::warn!(provider = provider.name, image = repository, error, "cannot get the pod's ServiceAccount");
                 }
             }
         }
         found
     }
 
-    async fn of(&self, provider: &Provider, repository: &str, told: Option<&Told>) -> Vec<RegistryAuth> {
+    async fn of(&self, provider: &Provider, repository: &str, told: Option<&AccountInfo>) -> Vec<RegistryAuth> {
         let logins = match self.remembered(&provider.name, repository, told) {
             Some(logins) => logins,
             None => self.ask(provider, repository, told).await.unwrap_or_else(|error| {
-                tracing::warn!(provider = provider.name, image = repository, error, "a provider gives no credentials");
+                tracing::warn!(provider = provider.name, image = repository, error, "a credential provider failed");
                 BTreeMap::new()
             }),
         };
@@ -121,7 +123,7 @@ impl Providers {
         fitting.map(|(_, Login { username, password })| RegistryAuth::login(username, password)).collect()
     }
 
-    fn remembered(&self, provider: &str, repository: &str, told: Option<&Told>) -> Option<BTreeMap<String, Login>> {
+    fn remembered(&self, provider: &str, repository: &str, told: Option<&AccountInfo>) -> Option<BTreeMap<String, Login>> {
         let mut known = self.known.lock();
         let now = Instant::now();
         known.retain(|_, (until, _)| *until > now);
@@ -129,28 +131,31 @@ impl Providers {
         images.iter().find_map(|images| known.get(&key(provider, images, told))).map(|(_, logins)| logins.clone())
     }
 
-    async fn ask(&self, provider: &Provider, repository: &str, told: Option<&Told>) -> Result<BTreeMap<String, Login>, String> {
+    async fn ask(
+        &self,
+        provider: &Provider,
+        repository: &str,
+        told: Option<&AccountInfo>,
+    ) -> Result<BTreeMap<String, Login>, String> {
         let began = Instant::now();
         let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, told)).await;
-        let output = output.unwrap_or_else(|_| Err("it did not answer within a minute".to_owned()));
+        let output = output.unwrap_or_else(|_| Err("the provider did not respond within a minute".to_owned()));
         metrics::credentials_asked(&provider.name, output.is_err(), began.elapsed());
         // What it said may hold a password: no part of it is told.
-        let answer: Answer = serde_json::from_slice(&output?).map_err(|_| "its answer is no CredentialProviderResponse")?;
+        let answer: Response =
+            serde_json::from_slice(&output?).map_err(|_| "the response is not a CredentialProviderResponse")?;
         if answer.api_version != provider.api_version {
-            return Err(format!("it answers in {}, not in {}", answer.api_version, provider.api_version));
+            return Err(format!("the response has apiVersion {}, expected {}", answer.api_version, provider.api_version));
         }
         let is_for_all = provider.token_attributes.as_ref().is_some_and(|attributes| attributes.cache_type != CacheType::Token);
         if is_for_all && told.is_some_and(|told| answer.auth.values().any(|login| login.password == told.token)) {
-            return Err(
-                "its answer has the token itself as a password, which is not good for others: its cacheType must be Token"
-                    .to_owned(),
-            );
+            return Err("the response uses the ServiceAccount token as the password, so cacheType must be Token".to_owned());
         }
         let images = match answer.cache_key_type.as_str() {
             "Image" => repository,
             "Registry" => registry(repository),
             "Global" => "",
-            other => return Err(format!("its cacheKeyType {other:?} is neither Image, Registry nor Global")),
+            other => return Err(format!("cacheKeyType {other:?} is not Image, Registry or Global")),
         };
         let lasts = answer.cache_duration.as_deref().unwrap_or(&provider.default_cache_duration);
         if let Some(lasts) = span(lasts).filter(|lasts| !lasts.is_zero()) {
@@ -159,7 +164,7 @@ impl Providers {
         Ok(answer.auth)
     }
 
-    async fn run(&self, provider: &Provider, repository: &str, told: Option<&Told>) -> Result<Vec<u8>, String> {
+    async fn run(&self, provider: &Provider, repository: &str, told: Option<&AccountInfo>) -> Result<Vec<u8>, String> {
         let mut question =
             json!({ "kind": "CredentialProviderRequest", "apiVersion": provider.api_version, "image": repository });
         if let Some(told) = told {
@@ -171,7 +176,7 @@ impl Providers {
         let mut command = Command::new(self.folder.join(&provider.name));
         command.args(&provider.args).envs(provider.env.iter().map(|variable| (&variable.name, &variable.value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().map_err(|error| format!("it cannot be started: {error}"))?;
+        let mut child = command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?;
         if let Some(mut input) = child.stdin.take() {
             // One that does not read may still answer.
             let _ = input.write_all(question.to_string().as_bytes()).await;
@@ -184,7 +189,7 @@ impl Providers {
     }
 }
 
-fn key(provider: &str, images: &str, told: Option<&Told>) -> [String; 3] {
+fn key(provider: &str, images: &str, told: Option<&AccountInfo>) -> [String; 3] {
     [provider.to_owned(), images.to_owned(), told.map(|told| told.key.clone()).unwrap_or_default()]
 }
 

@@ -18,9 +18,9 @@ use self::{
     sources::{Resolved, Sources},
 };
 use super::{
-    ImageConfig, ImageRecord, ImageStore,
-    arrival::Arrival,
-    config, name,
+    ImageConfig, ImageRecord, ImageStore, config,
+    ingest::Ingest,
+    name,
     registries::Registries,
     registry::{Descriptor, Manifest, Proxies},
 };
@@ -59,7 +59,7 @@ pub struct Puller {
 struct Pull<'a> {
     reference: &'a Reference,
     sources: Sources<'a>,
-    arrival: Arc<Arrival>,
+    ingest: Arc<Ingest>,
     downloads: Semaphore,
 }
 
@@ -109,8 +109,8 @@ impl Puller {
             }
         };
         let (image, layers) = describe(reference, &manifest, &sources).await?;
-        let arrival = Arc::new(Arrival::new(&self.store, layers.clone()));
-        let pull = Pull { reference, sources, arrival, downloads: Semaphore::new(DOWNLOADS_MAX) };
+        let ingest = Arc::new(Ingest::new(&self.store, layers.clone()));
+        let pull = Pull { reference, sources, ingest, downloads: Semaphore::new(DOWNLOADS_MAX) };
         if self.store.whole(&image.id).is_none() {
             let mut seen = BTreeSet::new();
             let distinct: Vec<usize> = (0..layers.len()).filter(|index| seen.insert(&layers[*index])).collect();
@@ -119,18 +119,18 @@ impl Puller {
         }
         // From here on the image is stored even if the caller cancels the pull.
         found(&image.id)?;
-        let arrival = pull.arrival;
-        Ok(tokio::task::spawn_blocking(move || arrival.finish(image)).await.map_err(io::Error::other)??)
+        let ingest = pull.ingest;
+        Ok(tokio::task::spawn_blocking(move || ingest.finish(image)).await.map_err(io::Error::other)??)
     }
 
     /// Downloads and unpacks a layer unless the store has it. `layer` is the digest of its uncompressed contents.
     async fn fetch_layer(&self, pull: &Pull<'_>, blob: &Descriptor, layer: &str) -> Result<(), PullError> {
         // Per registry, so that one that stalls cannot block pulls from others by claiming their layers.
         let _exclusive = self.layers.lock(&format!("{} {layer}", pull.reference.registry())).await;
-        if pull.arrival.has(layer) {
+        if pull.ingest.has(layer) {
             return Ok(());
         }
-        let file = self.store.workshop().place();
+        let file = self.store.staging().place();
         let permit = pull.downloads.acquire().await.map_err(io::Error::other)?;
         // Created synchronously: a cancelled pull must not create the file after its removal.
         let create = || std::fs::File::create(&*file).map(tokio::fs::File::from_std);
@@ -139,8 +139,8 @@ impl Puller {
             other => other,
         })?;
         drop(permit);
-        let (arrival, digest) = (Arc::clone(&pull.arrival), layer.to_owned());
-        let unpacked = tokio::task::spawn_blocking(move || arrival.unpack(&digest, &file)).await.map_err(io::Error::other)?;
+        let (ingest, digest) = (Arc::clone(&pull.ingest), layer.to_owned());
+        let unpacked = tokio::task::spawn_blocking(move || ingest.unpack(&digest, &file)).await.map_err(io::Error::other)?;
         unpacked.map_err(|error| PullError::Failed(format!("failed to extract layer {layer}: {error}")))
     }
 }

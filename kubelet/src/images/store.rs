@@ -1,4 +1,4 @@
-//! What is on the node: one record for each image, by its identifier.
+//! The image store: one record per image on the node, keyed by image ID.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
-    ImageConfig, fit, name,
+    ImageConfig, layer_variant, name,
     pool::{Pool, file_name},
+    staging::{self, StagingDir, if_there},
     tree::at,
-    workshop::{self, Workshop, if_there},
 };
 use crate::disk;
 
@@ -133,7 +133,7 @@ impl ImageStore {
     fn up_to_date(&self) -> MutexGuard<'_, Known> {
         let mut known = self.known.lock();
         if let Err(error) = self.refresh(&mut known) {
-            tracing::warn!(%error, "cannot read the records of images");
+            tracing::warn!(%error, "cannot read the image records");
         }
         known
     }
@@ -141,7 +141,7 @@ impl ImageStore {
     /// Keeps all others, of this process too, from changing records and layers in their places. To be held for seconds at most, and
     /// not to be asked for by one who has it.
     pub(super) fn alone(&self) -> io::Result<File> {
-        let layers = workshop::lock(&self.root.join("layers"))?;
+        let layers = staging::lock(&self.root.join("layers"))?;
         // Within one tick of the clock a folder changes unseen.
         self.known.lock().as_of = None;
         Ok(layers)
@@ -153,8 +153,8 @@ impl ImageStore {
     }
 
     /// Where things are made.
-    pub(super) fn workshop(&self) -> &Workshop {
-        self.own.workshop()
+    pub(super) fn staging(&self) -> &StagingDir {
+        self.own.staging()
     }
 
     /// The directory of a layer that an image of this store has.
@@ -273,7 +273,7 @@ impl ImageStore {
     }
 
     fn write(&self, record: &ImageRecord) -> io::Result<()> {
-        let temporary = self.workshop().place();
+        let temporary = self.staging().place();
         let bytes = serde_json::to_vec(record)?;
         let written = File::create(&*temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         let path = self.path(&record.id);
@@ -283,7 +283,7 @@ impl ImageStore {
 
 /// The layers, and for each variant the layer that it was made from.
 fn with_origins<'a>(layers: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-    layers.flat_map(|layer| [layer.clone(), fit::origin(layer).to_owned()]).collect()
+    layers.flat_map(|layer| [layer.clone(), layer_variant::origin(layer).to_owned()]).collect()
 }
 
 fn merge(into: &mut Vec<String>, from: &[String]) {
@@ -297,7 +297,7 @@ fn merge(into: &mut Vec<String>, from: &[String]) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::{super::arrival::Arrival, *};
+    use super::{super::ingest::Ingest, *};
 
     fn record(id: &str, tag: &str, layers: &[&str]) -> ImageRecord {
         ImageRecord {
@@ -340,10 +340,10 @@ mod tests {
     fn a_layer_that_cannot_be_unpacked_leaves_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        let packed = store.workshop().place();
+        let packed = store.staging().place();
         fs::write(&*packed, b"\x1f\x8b is how gzip begins").unwrap();
-        assert!(Arrival::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());
+        assert!(Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());
         drop(packed);
-        assert_eq!(fs::read_dir(store.workshop().folder()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(store.staging().folder()).unwrap().count(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Images for tests, made by hand.
+//! Builds images for tests.
 
 use sha2::{Digest, Sha256};
 

@@ -1,4 +1,5 @@
-//! Of which images a pod has to show that it could pull them itself: `imagePullCredentialsVerificationPolicy`.
+//! `imagePullCredentialsVerificationPolicy`: the images for which a pod must prove that it could pull them itself.
+//!
 //! <https://kubernetes.io/docs/concepts/containers/images/#ensureimagepullcredentialverification>
 
 use super::name;
@@ -39,7 +40,7 @@ impl Verification {
         if listed.is_empty() {
             return Ok(policy);
         }
-        Err(wrong("is only for the policy NeverVerifyAllowlistedImages".to_owned()))
+        Err(wrong("requires the policy NeverVerifyAllowlistedImages".to_owned()))
     }
 
     /// The policy's name.

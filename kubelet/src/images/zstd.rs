@@ -1,5 +1,5 @@
-//! Reads what is compressed with Zstandard: frames one after the other, of which some have nothing for a reader.
-//! [RFC 8878](https://www.rfc-editor.org/rfc/rfc8878#section-3.1), section 3.1.
+//! Zstandard decoder for a sequence of frames, some of which may be skippable frames. See [RFC
+//! 8878](https://www.rfc-editor.org/rfc/rfc8878#section-3.1), section 3.1.
 
 use std::io::{self, BufRead, ErrorKind, Read};
 

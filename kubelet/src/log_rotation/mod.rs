@@ -1,11 +1,12 @@
-//! Log rotation: a container's log that has grown goes on in a new file, old ones are packed and thrown away.
+//! Container log rotation: continues a large log in a new file, and compresses and deletes old files.
 //!
-//! In: the running containers, every ten seconds. Out: `0.log` renamed to `0.log.<time>` and a shim that goes on in a new
-//! `0.log`; older ones packed to `0.log.<time>.gz`; what is beyond the number of files removed ([`tidy`], pure).
-//! Invariant: no line is lost. A shim writes to the file that it has open, whatever its name is, until it has the next.
+//! Running containers are checked every ten seconds. `0.log` is renamed to `0.log.<time>` and the shim opens a new `0.log`. Older
+//! files are compressed to `0.log.<time>.gz`, and files beyond the configured number are removed ([`retention`], pure).
+//! Invariant: no line is lost. A shim keeps writing to its open file, whatever its name, until it has opened the next one.
+//!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/logging/#log-rotation>
 
-mod tidy;
+mod retention;
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +20,7 @@ use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use self::tidy::{Step, rotated, tidy};
+use self::retention::{Step, rotated, tidy};
 use crate::{
     Options,
     runtime::{Container, ContainerState},
@@ -47,14 +48,14 @@ pub async fn run(options: Options, cancel: CancellationToken) {
         }
         let containers = options.runtime.list_containers().await.unwrap_or_default();
         for container in containers.iter().filter(|container| container.state == ContainerState::Running) {
-            if let Err(error) = look(&options, container, bytes_max, policy.files_max).await {
-                tracing::warn!(container = container.id, error = format!("{error:#}"), "cannot rotate a log; it is tried again");
+            if let Err(error) = rotate_if_needed(&options, container, bytes_max, policy.files_max).await {
+                tracing::warn!(container = container.id, error = format!("{error:#}"), "cannot rotate a log; retrying");
             }
         }
     }
 }
 
-async fn look(options: &Options, container: &Container, bytes_max: u64, files_max: usize) -> anyhow::Result<()> {
+async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u64, files_max: usize) -> anyhow::Result<()> {
     let log = container.log_path.clone();
     match tokio::fs::metadata(&log).await {
         Ok(metadata) if metadata.len() < bytes_max => return Ok(()),
@@ -64,9 +65,9 @@ async fn look(options: &Options, container: &Container, bytes_max: u64, files_ma
         Err(error) => return Err(error.into()),
     }
     let path = log.clone();
-    tokio::task::spawn_blocking(move || make_room(&path, files_max)).await??;
+    tokio::task::spawn_blocking(move || prune(&path, files_max)).await??;
     let old = rotated(&log, Timestamp::now());
-    anyhow::ensure!(!old.exists(), "{} is there already", old.display());
+    anyhow::ensure!(!old.exists(), "{} already exists", old.display());
     tokio::fs::rename(&log, &old).await?;
     if let Err(error) = options.runtime.reopen_log(&container.id).await {
         // It goes on as it was; unless the shim made the file before it failed.
@@ -79,7 +80,7 @@ async fn look(options: &Options, container: &Container, bytes_max: u64, files_ma
 }
 
 /// Removes and packs what went before. Blocks.
-fn make_room(log: &Path, files_max: usize) -> io::Result<()> {
+fn prune(log: &Path, files_max: usize) -> io::Result<()> {
     for step in tidy(&before(log)?, files_max) {
         match step {
             Step::Remove(path) => fs::remove_file(path)?,
@@ -106,7 +107,7 @@ fn before(log: &Path) -> io::Result<Vec<PathBuf>> {
 /// Packs a file; whoever reads its folder meanwhile finds it unpacked or packed, never half. Nobody may read it who could not.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
-    let (half, whole) = (with(tidy::HALF), with(tidy::PACKED));
+    let (half, whole) = (with(retention::HALF), with(retention::PACKED));
     let mut plain = File::open(path)?;
     let packed = File::options().write(true).create(true).truncate(true).mode(plain.metadata()?.mode()).open(&half)?;
     let mut encoder = GzEncoder::new(packed, Compression::default());
@@ -168,7 +169,7 @@ mod tests {
             fs::write(folder.path().join(name), name).unwrap();
         }
         fs::set_permissions(folder.path().join("0.log.3"), fs::Permissions::from_mode(0o600)).unwrap();
-        make_room(&log, 4).unwrap();
+        prune(&log, 4).unwrap();
         assert_eq!(fs::metadata(folder.path().join("0.log.3.gz")).unwrap().mode() & 0o777, 0o600);
         assert_eq!(names(folder.path()), ["0.log", "0.log.2.gz", "0.log.3.gz", "10.log"]);
         let mut text = String::new();

@@ -1,7 +1,7 @@
-//! Addresses for pods, from the node's range.
+//! Allocates pod IP addresses from the node's pod CIDR. Pure.
 //!
-//! In: a range, what is taken, what was given last. Out: the next free address. Pure: taken is what the
-//! sandboxes on disk have, so nothing leaks when the kubelet ends in the middle.
+//! The next free address follows from the range, the addresses in use and the last one allocated. The addresses in use are those
+//! of the sandboxes on disk, so none leaks if the kubelet crashes.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -1,6 +1,5 @@
-//! Lets the node forward packets: without that its pods reach nobody beyond it. Few systems do so from the start.
-//!
-//! In: the node's addresses. Out: the kernel's settings below `/proc/sys/net`.
+//! Enables IP forwarding under `/proc/sys/net` for the node's address families. Most systems disable it by default, and without
+//! it pods cannot reach anything beyond their node.
 
 use std::{fs, io, net::IpAddr, path::Path};
 

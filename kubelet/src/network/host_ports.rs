@@ -1,8 +1,8 @@
-//! Ports of the node that lead to pods: `hostPort`.
+//! `hostPort`: forwards ports of the node to pods.
 //!
-//! In: the ports of all sandboxes. Out: a table of the kernel's for each family, replaced as a whole in one transaction.
-//! What is sent to an address of the node itself, from outside or from the node, is led on; 127.0.0.1 included, but not
-//! ::1, which the kernel lets leave no interface but its own.
+//! The ports of all sandboxes become one nftables table per address family, replaced as a whole in one transaction. Traffic to
+//! any of the node's own addresses is forwarded, whether it comes from outside or from the node. That includes 127.0.0.1 but not
+//! ::1, which the kernel confines to the loopback interface.
 
 use std::{
     collections::BTreeSet,

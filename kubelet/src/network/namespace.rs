@@ -1,4 +1,4 @@
-//! Work inside a network namespace, on a thread of its own; the rest of the process stays where it is.
+//! Runs code inside a network namespace on a dedicated thread, leaving the rest of the process in its own namespace.
 
 use std::{
     fs::File,
@@ -78,7 +78,7 @@ pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
     use futures::TryStreamExt;
     let Some(address) = addresses.first() else { return Ok(ETHERNET_MTU) };
     let mut owners = pin!(handle.address().get().set_address_filter(*address).execute());
-    let Some(owner) = owners.try_next().await.context("look for the node's interface")? else { return Ok(ETHERNET_MTU) };
+    let Some(owner) = owners.try_next().await.context("find the node's interface")? else { return Ok(ETHERNET_MTU) };
     let mut links = pin!(handle.link().get().match_index(owner.header.index).execute());
     let link = links.try_next().await.context("look up the node's interface")?;
     let mtu = link.into_iter().flat_map(|link| link.attributes).find_map(|attribute| match attribute {
@@ -96,7 +96,7 @@ pub async fn set_default_route(handle: &Handle, interface: u32, gateway: IpAddr)
         IpAddr::V6(gateway) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(gateway).output_interface(interface).build(),
     };
     let set = handle.route().add(route).replace().execute().await;
-    set.with_context(|| format!("set the default route by way of {gateway}"))
+    set.with_context(|| format!("set the default route via {gateway}"))
 }
 
 /// Gives an interface an address. Whoever calls knows that nobody else has it: one of IPv6 can be used at once, and not
@@ -107,5 +107,5 @@ pub async fn add_address(handle: &Handle, index: u32, address: IpAddr, prefix: u
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
     }
     let added = request.execute().await;
-    added.with_context(|| format!("give an interface the address {address}/{prefix}"))
+    added.with_context(|| format!("add the address {address}/{prefix} to an interface"))
 }

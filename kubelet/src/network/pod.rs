@@ -48,7 +48,7 @@ fn whole(address: IpAddr) -> u8 {
 /// A route to one address that is on the link itself.
 fn on_link(address: IpAddr, interface: u32) -> Result<RouteMessageBuilder<IpAddr>> {
     let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, whole(address));
-    let route = route.with_context(|| format!("a route to {address}"))?.output_interface(interface);
+    let route = route.with_context(|| format!("build the route to {address}"))?.output_interface(interface);
     // Routes of IPv6 have no scope.
     Ok(if address.is_ipv4() { route.scope(RouteScope::Link) } else { route })
 }
@@ -94,7 +94,7 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     let far = format!("p{}", &name[4..]);
     // Packets that are too long for the node's own network are lost wherever nobody may say so.
     let mtu = mtu_of(handle, &connection.node_addresses).await?;
-    handle.link().add(LinkVeth::new(name, &far).mtu(mtu).build()).execute().await.with_context(|| format!("make {name}"))?;
+    handle.link().add(LinkVeth::new(name, &far).mtu(mtu).build()).execute().await.with_context(|| format!("create {name}"))?;
     let moved = LinkUnspec::new_with_index(index_of(handle, &far).await?).name(INTERFACE.to_owned()).mtu(mtu);
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
     handle.link().set(moved).execute().await.context("move the interface into the pod")?;
@@ -107,15 +107,15 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
         add_address(handle, index, gateway, whole(gateway)).await?;
     }
     set_up(handle, name).await?;
-    lead(handle, index, &connection.addresses, &connection.node_addresses).await
+    add_routes(handle, index, &connection.addresses, &connection.node_addresses).await
 }
 
 /// Sets the routes to a pod. The node speaks to it from its own address; while it has none, as when that is changed, from the
 /// gateway's.
-async fn lead(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpAddr], node_addresses: &[IpAddr]) -> Result<()> {
+async fn add_routes(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpAddr], node_addresses: &[IpAddr]) -> Result<()> {
     for address in addresses {
         if let Some(node) = node_addresses.iter().find(|node| node.is_ipv4() == address.is_ipv4()) {
-            let route = on_link(*address, interface)?.pref_source(*node).context("the source of a route")?;
+            let route = on_link(*address, interface)?.pref_source(*node).context("set the route's source address")?;
             if handle.route().add(route.build()).replace().execute().await.is_ok() {
                 continue;
             }
@@ -128,14 +128,14 @@ async fn lead(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpAddr], 
 
 /// Sets the routes to these sandboxes again, each with its addresses; one that cannot be reached keeps no other from being so.
 /// Blocks.
-pub fn lead_again(sandboxes: Vec<(String, Vec<IpAddr>)>, node_addresses: Vec<IpAddr>) -> Result<()> {
+pub fn restore_routes(sandboxes: Vec<(String, Vec<IpAddr>)>, node_addresses: Vec<IpAddr>) -> Result<()> {
     on_thread(move || {
         with_netlink(async move |handle| {
             let mut done = Ok(());
             for (sandbox, addresses) in sandboxes {
                 let name = host_interface(&sandbox);
                 let Some(interface) = find(&handle, &name).await? else { continue };
-                let led = lead(&handle, interface, &addresses, &node_addresses).await;
+                let led = add_routes(&handle, interface, &addresses, &node_addresses).await;
                 // One that ends meanwhile has no interface any more.
                 if led.is_err() && find(&handle, &name).await?.is_some() {
                     done = done.and(led);
@@ -223,10 +223,10 @@ pub(super) mod tests {
             let sandboxes = || vec![("0123".to_owned(), vec![IpAddr::from([10, 244, 1, 2])])];
             run("ip address delete 10.0.0.1/24 dev near");
             assert_eq!(way(), "", "the kernel has taken it along");
-            lead_again(sandboxes(), vec!["10.0.0.1".parse()?])?;
+            restore_routes(sandboxes(), vec!["10.0.0.1".parse()?])?;
             assert!(way().contains("dev veth0123"), "{}", way());
             run("ip address add 10.0.0.1/24 dev near");
-            lead_again(sandboxes(), vec!["10.0.0.1".parse()?])?;
+            restore_routes(sandboxes(), vec!["10.0.0.1".parse()?])?;
             assert!(way().contains("dev veth0123") && way().contains("src 10.0.0.1"), "{}", way());
             Ok(())
         });

@@ -1,4 +1,4 @@
-//! What a `resolv.conf` says, and what of it resolvers take. Pure.
+//! Parses and renders `resolv.conf`, and applies the limits of resolvers. Pure.
 
 use std::net::IpAddr;
 

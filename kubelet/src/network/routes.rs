@@ -1,6 +1,6 @@
-//! Routes to the pods of other nodes: by way of the node itself where it is a neighbour, else through a [`tunnel`].
+//! Routes to the pods of other nodes: via the node itself if it is on the same link, otherwise through a [`tunnel`].
 //!
-//! In: nodes with their addresses and pod ranges. Out: one route a node and family. What to change is pure.
+//! Maintains one route per node and address family, from the nodes' addresses and pod CIDRs. Computing the changes is pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     addresses::PodRange,
-    forwarding, held,
-    tunnel::{self, End, Way},
+    forwarding, route_table,
+    tunnel::{self, End, TunnelRoute},
 };
 
 /// After an error the routes are tried again at least this often.
@@ -130,7 +130,7 @@ impl Own {
 /// family, go to `ranges` as soon as the node has some.
 pub async fn run(client: Client, own: Own, ranges: watch::Sender<Vec<PodRange>>, cancel: CancellationToken) -> Result<()> {
     if let Err(error) = forwarding::allow(forwarding::SETTINGS.as_ref(), &own.addresses) {
-        tracing::warn!(%error, "the kernel forwards no packets: pods reach nobody beyond their node");
+        tracing::warn!(%error, "cannot enable IP forwarding; pods cannot reach anything beyond their node");
     }
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
@@ -140,7 +140,7 @@ pub async fn run(client: Client, own: Own, ranges: watch::Sender<Vec<PodRange>>,
     let connection = tokio::spawn(connection);
     let (mut set, mut since, mut told) = (Routes::new(), Instant::now(), None);
     while !cancel.is_cancelled() {
-        let again = since.elapsed() >= AGAIN || held::lacks(set.keys().copied());
+        let again = since.elapsed() >= AGAIN || route_table::lacks(set.keys().copied());
         if again {
             since = Instant::now();
         }
@@ -158,7 +158,7 @@ pub async fn run(client: Client, own: Own, ranges: watch::Sender<Vec<PodRange>>,
             let done = apply(&handle, &mut set, own.wanted(nodes.clone()), &own.end(nodes), again).await;
             let error = done.err().map(|error| format!("{error:#}"));
             if error.is_some() && error != told {
-                tracing::warn!(error, "cannot set a route to a node's pods; trying again");
+                tracing::warn!(error, "cannot set a route to a node's pods; retrying");
             }
             told = error;
         }
@@ -196,18 +196,18 @@ async fn apply(handle: &Handle, set: &mut Routes, wanted: Routes, end: &End, aga
             }
         }
     }
-    if elsewhere.is_empty() { done } else { done.and(lead_elsewhere(handle, set, end, elsewhere).await) }
+    if elsewhere.is_empty() { done } else { done.and(route_through_tunnel(handle, set, end, elsewhere).await) }
 }
 
 /// Leads to the pods of nodes that are no neighbours.
-async fn lead_elsewhere(handle: &Handle, set: &mut Routes, end: &End, ways: Vec<Way>) -> Result<()> {
+async fn route_through_tunnel(handle: &Handle, set: &mut Routes, end: &End, ways: Vec<TunnelRoute>) -> Result<()> {
     for (range, _) in &ways {
         set.remove(range);
     }
     let interface = tunnel::open(handle, end).await?;
     let mut done = Ok(());
     for (range, node) in ways {
-        match tunnel::lead(handle, interface, end, (range, node)).await {
+        match tunnel::add_route(handle, interface, end, (range, node)).await {
             Ok(()) => drop(set.insert(range, Some(node))),
             Err(error) => done = done.and(Err(error)),
         }
@@ -221,7 +221,7 @@ fn message(network: IpAddr, prefix: u8, via: Option<IpAddr>) -> Result<RouteMess
         Some(via) => route.gateway(via),
         None => Ok(route.kind(RouteType::Unreachable).priority(LAST)),
     });
-    Ok(route.context("a route to a node's pods")?.build())
+    Ok(route.context("build the route to a node's pods")?.build())
 }
 
 #[cfg(test)]

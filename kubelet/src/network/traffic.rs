@@ -1,4 +1,4 @@
-//! What interfaces have carried.
+//! Traffic counters of network interfaces.
 
 use std::collections::BTreeMap;
 

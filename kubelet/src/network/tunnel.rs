@@ -1,9 +1,10 @@
-//! The way to the pods of nodes on other links, where nobody between the nodes knows pods: their packets travel in datagrams from
-//! node to node.
+//! A VXLAN tunnel to the pods of nodes on other links, where the network in between has no routes for pod addresses.
 //!
-//! One interface is enough for all nodes, for each route says whose datagrams it wants (VXLAN with its generic extension, which
-//! carries packets without hardware addresses). Whoever may send such datagrams speaks in the name of any pod.
-//! Invariant: the kernel takes them from nodes alone, and passes on other nodes' but none of a pod's, before the interface is there.
+//! One interface serves all nodes, because each route names its remote endpoint. It uses VXLAN-GPE, which carries packets without
+//! Ethernet headers. Any host that can send such datagrams can spoof any pod.
+//! Invariant: before the interface exists, the kernel accepts these datagrams only from nodes, and forwards those of other nodes
+//! but none from a pod.
+//!
 //! <https://docs.kernel.org/networking/vxlan.html>
 
 use std::{
@@ -32,7 +33,7 @@ const NUMBER: u64 = 1;
 const HEADERS: u32 = 40 + 8 + 8;
 
 /// A range of pod addresses on the way to a node: its first address, its prefix and the node's address.
-pub type Way = ((IpAddr, u8), IpAddr);
+pub type TunnelRoute = ((IpAddr, u8), IpAddr);
 
 /// What this node's end of all ways is made from.
 #[derive(Clone, Debug, Default)]
@@ -64,11 +65,11 @@ impl End {
 /// Makes this node's end, or brings it up to date; says which interface it is.
 pub async fn open(handle: &Handle, end: &End) -> Result<u32> {
     let rules = guard(&end.nodes);
-    tokio::task::spawn_blocking(move || host_ports::apply(&rules)).await?.context("guard the way to other nodes' pods")?;
+    tokio::task::spawn_blocking(move || host_ports::apply(&rules)).await?.context("install the tunnel's firewall rules")?;
     if find(handle, NAME).await?.is_none() {
         let mtu = mtu_of(handle, &end.own).await?.saturating_sub(HEADERS);
         let link = LinkVxlan::new(NAME, 0).port(PORT).collect_metadata(true).gpe().learning(false).mtu(mtu).build();
-        handle.link().add(link).execute().await.with_context(|| format!("make {NAME}"))?;
+        handle.link().add(link).execute().await.with_context(|| format!("create {NAME}"))?;
     }
     set_up(handle, NAME).await?;
     let index = index_of(handle, NAME).await?;
@@ -79,7 +80,7 @@ pub async fn open(handle: &Handle, end: &End) -> Result<u32> {
 }
 
 /// Leads a range of pods to its node.
-pub async fn lead(handle: &Handle, interface: u32, end: &End, ((network, prefix), node): Way) -> Result<()> {
+pub async fn add_route(handle: &Handle, interface: u32, end: &End, ((network, prefix), node): TunnelRoute) -> Result<()> {
     let mut route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network, prefix)?.output_interface(interface);
     if let Some(source) = end.sources.iter().find(|source| source.is_ipv4() == network.is_ipv4()) {
         route = route.pref_source(*source)?;
@@ -94,7 +95,7 @@ pub async fn lead(handle: &Handle, interface: u32, end: &End, ((network, prefix)
         _ => bail!("this node has no address from which it could reach {node}"),
     };
     let set = handle.route().add(route.build()).replace().execute().await;
-    set.with_context(|| format!("route {network}/{prefix} in datagrams to {node}"))
+    set.with_context(|| format!("route {network}/{prefix} through the tunnel to {node}"))
 }
 
 /// Takes back a range that was led to its node.

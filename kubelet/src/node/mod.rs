@@ -1,14 +1,15 @@
-//! The node in the cluster: registered once, kept alive by a Lease, described by its status.
+//! Registers the node, renews its Lease and reports its status.
 //!
-//! In: what the machine has, whether its network is ready. Out: the Node object, patches of its status when it
-//! changes, when somebody else wrote something else, and every five minutes; a Lease renewed every ten seconds; an event of each
-//! change that people watch for.
+//! Creates the Node object from the machine's properties and the network's readiness. The status is patched when it changes, when
+//! another writer has overwritten it, and every five minutes. The Lease is renewed every ten seconds. Notable changes are
+//! recorded as events.
+//!
 //! <https://kubernetes.io/docs/concepts/architecture/nodes/#node-heartbeats>
 
 mod failures;
 mod lease;
-mod memory_end;
 pub mod object;
+mod oom_watcher;
 pub mod own;
 
 use std::time::Duration;
@@ -48,45 +49,45 @@ pub fn reference(node_name: &str) -> ObjectReference {
 }
 
 /// What the node says of itself, to people.
-struct Herald<'a> {
+struct NodeEvents<'a> {
     options: &'a Options,
     recorder: &'a Recorder,
 }
 
-impl Herald<'_> {
-    fn tell(&self, kind: EventType, reason: &str, message: &str) {
+impl NodeEvents<'_> {
+    fn record(&self, kind: EventType, reason: &str, message: &str) {
         self.recorder.event(&reference(&self.options.node_name), kind, reason, message);
     }
 
-    fn tell_status(&self, reason: &str) {
-        self.tell(EventType::Normal, reason, &format!("Node {} status is now: {reason}", self.options.node_name));
+    fn record_status(&self, reason: &str) {
+        self.record(EventType::Normal, reason, &format!("Node {} status is now: {reason}", self.options.node_name));
     }
 
     /// Which processes the machine's want of memory ended.
-    async fn tell_of_ends(&self) {
-        let watched = memory_end::watch(|message| self.tell(EventType::Warning, "SystemOOM", message)).await;
+    async fn record_system_ooms(&self) {
+        let watched = oom_watcher::watch(|message| self.record(EventType::Warning, "SystemOOM", message)).await;
         if let Err(error) = watched {
-            tracing::debug!(%error, "nobody tells of processes that end because the machine has no memory left");
+            tracing::debug!(%error, "cannot watch for system OOM kills");
         }
     }
 
     /// That the machine began anew, if `node` is as it was before.
-    fn tell_of_start(&self, node: &Value, boot: &str) {
+    fn record_reboot(&self, node: &Value, boot: &str) {
         let before = node.pointer("/status/nodeInfo/bootID").and_then(Value::as_str).unwrap_or_default();
         if !before.is_empty() && before != boot {
             let message = format!("Node {} has been rebooted, boot id: {boot}", self.options.node_name);
-            self.tell(EventType::Warning, "Rebooted", &message);
+            self.record(EventType::Warning, "Rebooted", &message);
         }
     }
 }
 
 /// Keeps the node registered and alive until `cancel`.
 pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &Recorder, cancel: CancellationToken) {
-    let herald = Herald { options: &options, recorder };
-    herald.tell(EventType::Normal, "Starting", "Starting kubelet.");
+    let events = NodeEvents { options: &options, recorder };
+    events.record(EventType::Normal, "Starting", "Starting kubelet.");
     let work = async {
-        let conditions = register(&herald).await;
-        tokio::join!(lease::renew(&options), report(&herald, &health, own, conditions), herald.tell_of_ends());
+        let conditions = register(&events).await;
+        tokio::join!(lease::renew(&options), report(&events, &health, own, conditions), events.record_system_ooms());
     };
     tokio::select! {
         () = work => {}
@@ -95,13 +96,13 @@ pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &
 }
 
 /// Registers the node; ends when it is there. The conditions are those that it has.
-async fn register(herald: &Herald<'_>) -> Conditions {
+async fn register(events: &NodeEvents<'_>) -> Conditions {
     let mut pause = RETRY.0;
     let mut failures = Failures::new("cannot register the node", REGISTRATION_GRACE);
     loop {
-        match try_register(herald).await {
+        match try_register(events).await {
             Ok(conditions) => {
-                tracing::info!(node = herald.options.node_name, "registered");
+                tracing::info!(node = events.options.node_name, "registered");
                 return conditions;
             }
             Err(error) => failures.log(&error),
@@ -112,8 +113,8 @@ async fn register(herald: &Herald<'_>) -> Conditions {
     }
 }
 
-async fn try_register(herald: &Herald<'_>) -> Result<Conditions, Error> {
-    let options = herald.options;
+async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
+    let options = events.options;
     let mut node = describe(options);
     match options.client.create::<Value>(NODES, "", &node).await {
         Ok(_) => Ok(Conditions::default()),
@@ -123,15 +124,15 @@ async fn try_register(herald: &Herald<'_>) -> Result<Conditions, Error> {
                 spec.remove("spec");
             }
             let found: Value = options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
-            herald.tell_of_start(&found, &object::boot());
+            events.record_reboot(&found, &object::boot());
             Ok(Conditions::of(&found))
         }
         Err(error) => Err(error),
     }
 }
 
-async fn report(herald: &Herald<'_>, node_health: &NodeHealth, mut own: OwnNode, mut conditions: Conditions) {
-    let options = herald.options;
+async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnNode, mut conditions: Conditions) {
+    let options = events.options;
     let mut network = options.network_ready.clone();
     let mut health = node_health.follow();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
@@ -147,9 +148,9 @@ async fn report(herald: &Herald<'_>, node_health: &NodeHealth, mut own: OwnNode,
         let told = health.borrow_and_update().clone();
         let seen = own.now();
         let is_overwritten = seen.is_since(told_in) && conditions.give_up(&seen.status.conditions);
-        conditions.observe(ready, &told, now).into_iter().for_each(|reason| herald.tell_status(reason));
+        conditions.observe(ready, &told, now).into_iter().for_each(|reason| events.record_status(reason));
         if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
-            herald.tell_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
+            events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
         }
         let wanted = status(options, &images, &conditions, None);
         let is_old = |(before, at): &(Value, tokio::time::Instant)| *before != wanted || at.elapsed() >= REPORT_PERIOD;
@@ -177,7 +178,7 @@ async fn report(herald: &Herald<'_>, node_health: &NodeHealth, mut own: OwnNode,
                     failures.log(&error);
                     if error.is_not_found() {
                         // Somebody deleted the node: it registers again.
-                        conditions = register(herald).await;
+                        conditions = register(events).await;
                     }
                     wait = pause;
                     pause = (pause * 2).min(RETRY.1);

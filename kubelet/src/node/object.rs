@@ -1,4 +1,4 @@
-//! The Node object, from what the machine has. Pure but for reading /proc and /etc once.
+//! Builds the Node object from the machine's properties. Pure, except that it reads /proc and /etc once.
 
 use std::{collections::BTreeMap, fs};
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::own::Condition;
 use crate::{
     Options,
-    cgroups::{Capacity, pages, swap_space},
+    cgroups::{Capacity, huge_pages, swap_space},
     health::{Health, Pressure},
     runtime::Image,
 };
@@ -189,9 +189,9 @@ fn amounts(capacity: &Capacity) -> Value {
 /// The whole status. Without `now` it lacks what changes with time alone.
 pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now: Option<Timestamp>) -> Value {
     let (mut capacity, mut allocatable) = (amounts(&options.capacity), amounts(&options.allocatable()));
-    for (size, all) in &*pages::OF_NODE {
+    for (size, all) in &*huge_pages::OF_NODE {
         let all = if *all > 0 { format!("{}Ki", all / 1024) } else { "0".to_owned() };
-        (capacity[pages::resource(*size)], allocatable[pages::resource(*size)]) = (json!(all), json!(all));
+        (capacity[huge_pages::resource(*size)], allocatable[huge_pages::resource(*size)]) = (json!(all), json!(all));
     }
     for (resource, (all, usable)) in &conditions.health.devices {
         capacity[resource] = json!(all.to_string());

@@ -1,4 +1,4 @@
-//! This node as the API has it: others write to it too.
+//! Watches this node's Node object, which other components also write.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,6 +1,6 @@
-//! Whether the node takes a pod that was bound to it. Pure.
+//! Pod admission: decides whether the node accepts a pod that is bound to it. Pure.
 //!
-//! A pod is looked at once, before its first sandbox; one that is refused has failed.
+//! A pod is checked once, before its first sandbox. A rejected pod is Failed.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -10,13 +10,13 @@ use kontiki_api::taint::{NO_SCHEDULE, Taint};
 use super::{
     config,
     model::{self, Ended},
-    resize::{self, Amount, Room},
+    resize::{self, Amount, NodeResources},
     selection::tolerations,
 };
 use crate::{
     eviction::rank::is_critical,
     health::{Health, Pressure},
-    placement::Lack,
+    topology_manager::AdmissionError,
 };
 
 /// Kernel parameters that are a pod's own and harm nobody else.
@@ -65,7 +65,7 @@ fn refusal(reason: &str, message: impl Into<String>) -> Option<Ended> {
 }
 
 /// A pod whose devices, processors or memory the node cannot give it.
-pub fn lacking(lack: Lack) -> Ended {
+pub fn lacking(lack: AdmissionError) -> Ended {
     Ended { reason: lack.reason.to_owned(), message: lack.message, refused: true, ..Ended::default() }
 }
 
@@ -145,7 +145,7 @@ pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Opti
 }
 
 /// Why the node does not take a pod, beside others that have not ended.
-pub fn refuse(pod: &Pod, room: &Room, others: &[Arc<Pod>], pods_max: u64) -> Option<Ended> {
+pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u64) -> Option<Ended> {
     let pods_here = u64::try_from(others.len()).unwrap_or(u64::MAX);
     let spec = pod.spec.as_ref()?;
     if spec.os.as_ref().is_some_and(|system| system.name != "linux") {
@@ -185,8 +185,11 @@ mod tests {
 
     #[test]
     fn what_a_node_refuses() {
-        let room =
-            Room { allocatable: Amount { cpu: 1000, memory: 1 << 30 }, used: Amount { cpu: 600, memory: 0 }, ..Room::default() };
+        let room = NodeResources {
+            allocatable: Amount { cpu: 1000, memory: 1 << 30 },
+            used: Amount { cpu: 600, memory: 0 },
+            ..NodeResources::default()
+        };
         let with = |sysctl: &str, cpu: &str, system: &str, host_network: bool| {
             let spec = json!({
                 "os": {"name": system}, "hostNetwork": host_network,
@@ -275,7 +278,7 @@ mod tests {
             let spec = json!({"containers": [{"name": "a", "ports": [port]}]});
             serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap()
         };
-        let room = Room { allocatable: Amount { cpu: 1000, memory: 1 << 30 }, ..Room::default() };
+        let room = NodeResources { allocatable: Amount { cpu: 1000, memory: 1 << 30 }, ..NodeResources::default() };
         let others = [Arc::new(with(json!({"containerPort": 80, "hostPort": 8080, "hostIP": "10.0.0.1"})))];
         for (port, refused) in [
             (json!({"containerPort": 1, "hostPort": 8080}), true),
@@ -310,7 +313,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|uid| pod(uid, json!({"phase": "Pending"})));
         let mut all = vec![pod("runs", begun("Running")), pod("over", begun("Failed"))];
         all.extend([&a, &b, &c].map(Arc::clone));
-        let reason = |others: &[Arc<Pod>]| refuse(&a, &Room::default(), others, 2).map(|ended| ended.reason);
+        let reason = |others: &[Arc<Pod>]| refuse(&a, &NodeResources::default(), others, 2).map(|ended| ended.reason);
         let mut entered = Entered::default();
         assert_eq!(reason(&entered.enter(&a, all.clone())), None);
         assert_eq!(reason(&entered.enter(&b, all.clone())).as_deref(), Some("OutOfpods"));

@@ -1,4 +1,4 @@
-//! How long to wait before something is tried again. Pure.
+//! Backoff delays for retries. Pure.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! From a pod's specification to what the runtime is asked for. Pure.
+//! Translates a pod spec into the runtime's sandbox and container configurations. Pure.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Options,
-    cgroups::pages::{PREFIX, Pages},
+    cgroups::huge_pages::{PREFIX, Pages},
     network::host_ports::HostPort,
     runtime::{ContainerConfig, Device, Mount, Processes, Resources, SandboxConfig, Seccomp},
 };

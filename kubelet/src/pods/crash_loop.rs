@@ -1,4 +1,4 @@
-//! How long a container waits before it is started again: longer each time that it ends soon. Pure.
+//! CrashLoopBackOff: the delay before a container restarts, which grows each time it exits early. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#container-restarts>
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::{
     back_off::{self, LONG_RUN},
-    model::{Memory, Observed},
+    model::{Observed, WorkerState},
     plan::is_outdated,
     resize,
 };
@@ -25,13 +25,13 @@ fn ran_long(container: &Container) -> bool {
 }
 
 /// Whether a container is to have another image or other resources than it had: that is a new try.
-fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &Memory) -> bool {
+fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState) -> bool {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
     is_outdated(spec, newest) || memory.actuated.get(&newest.id).is_some_and(|has| !resize::alike(has, &wanted))
 }
 
 /// How long a container waits from its end on.
-pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Observed, memory: &Memory) -> Duration {
+pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Observed, memory: &WorkerState) -> Duration {
     let longest = memory.restart_wait_max.unwrap_or(back_off::LONGEST);
     let wait = back_off::after(memory.restarts.get(&spec.name).copied().unwrap_or(0), longest);
     // Who was ended to be started anew does not wait for that end, but for that of the run before.
@@ -44,7 +44,7 @@ pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Obse
     if is_free || is_changed(pod, spec, newest, memory) { Duration::ZERO } else { wait }
 }
 
-impl Memory {
+impl WorkerState {
     /// Takes note that a container was started again, for its next wait.
     pub fn count_restart(&mut self, pod: &Pod, spec: &ContainerSpec, observed: &Observed) {
         let Some(newest) = observed.newest(&spec.name) else { return };
@@ -73,7 +73,7 @@ mod tests {
 
     /// Lets a container run from start to end, in seconds, again and again; returns how long it waits each time.
     fn waits(runs: &[(i64, i64)], is_replaced: bool) -> Vec<u64> {
-        let (pod, mut memory, mut observed) = (pod("1"), Memory::default(), Observed::default());
+        let (pod, mut memory, mut observed) = (pod("1"), WorkerState::default(), Observed::default());
         let spec = &model::containers(&pod)[0];
         let mut waits = Vec::new();
         for (attempt, (from, to)) in (0..).zip(runs) {
@@ -108,12 +108,12 @@ mod tests {
     #[test]
     fn other_resources_are_a_new_try() {
         let (before, after) = (pod("1"), pod("2"));
-        let mut memory = Memory { restarts: [("a".to_owned(), 5)].into(), ..Memory::default() };
+        let mut memory = WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
         let run = ended("a", 5, SECOND, 2 * SECOND);
         let observed = Observed { containers: vec![run.clone()], ..Observed::default() };
         let resources = model::containers(&before)[0].resources.clone().unwrap();
         memory.actuated.insert(run.id.clone(), resize::effective(&before, &resources));
-        let wait = |pod: &Pod, memory: &Memory| wait(pod, &model::containers(pod)[0], &run, &observed, memory).as_secs();
+        let wait = |pod: &Pod, memory: &WorkerState| wait(pod, &model::containers(pod)[0], &run, &observed, memory).as_secs();
         assert_eq!((wait(&before, &memory), wait(&after, &memory)), (160, 0));
         memory.count_restart(&after, &model::containers(&after)[0], &observed);
         assert_eq!(memory.restarts["a"], 1);

@@ -1,4 +1,5 @@
-//! What a container may be told of its pod and itself. Pure.
+//! The downward API: pod and container fields that are exposed to a container. Pure.
+//!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/downward-api/>
 
 use std::collections::BTreeMap;

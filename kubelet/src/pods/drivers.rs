@@ -1,4 +1,4 @@
-//! What pods get of the node beside their files: storage, devices and claimed ones of vendors' programs, processors, memory.
+//! The resource managers that pods use: CSI, device plugins, DRA, and the CPU and memory managers.
 
 use std::sync::Arc;
 
@@ -7,12 +7,12 @@ use kontiki_proto::deviceplugin::ContainerAllocateResponse;
 
 use super::model;
 use crate::{
+    cpu_manager::CpuManager,
     csi::Csi,
     device_plugins::DevicePlugins,
     dynamic_resources::Claims,
-    placement::{Lack, Nodes, Placement, Policy, Wish, memory::Memory},
-    processors::Processors,
     runtime::{Device, Mount},
+    topology_manager::{AdmissionError, Hints, Nodes, Policy, TopologyManager, memory::MemoryManager},
 };
 
 /// Annotations by which older plugins name devices that files on the node describe.
@@ -28,11 +28,11 @@ pub struct Drivers {
     /// Drivers of claimed devices.
     pub claims: Arc<Claims>,
     /// Processors that containers have for themselves.
-    pub processors: Arc<Processors>,
+    pub cpu_manager: Arc<CpuManager>,
     /// Memory that containers have from certain nodes of the machine.
-    pub memory: Arc<Memory>,
+    pub memory: Arc<MemoryManager>,
     /// How near to each other all this must lie.
-    pub placement: Arc<Placement>,
+    pub placement: Arc<TopologyManager>,
 }
 
 /// What a container gets beside what its pod says.
@@ -50,42 +50,42 @@ pub struct Given {
 
 impl Drivers {
     /// Gives a new pod what it must have before it starts, or says why it cannot have it.
-    pub async fn admit(&self, pod: &Pod) -> Result<(), Lack> {
+    pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let _turn = self.placement.turn().await;
         let given = Box::pin(self.place(pod)).await;
         if given.is_err() {
             self.devices.release(model::uid(pod));
             self.memory.release(model::uid(pod));
-            self.processors.release(model::uid(pod)).await;
-        } else if self.processors.has(model::uid(pod)) {
-            self.processors.changed().await;
+            self.cpu_manager.release(model::uid(pod)).await;
+        } else if self.cpu_manager.has(model::uid(pod)) {
+            self.cpu_manager.changed().await;
         }
         given
     }
 
-    async fn place(&self, pod: &Pod) -> Result<(), Lack> {
+    async fn place(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let all = || model::init_containers(pod).iter().chain(model::containers(pod));
         let together = self.placement.rules.is_per_pod;
         let of_pod = if together { self.agree(pod, &all().collect::<Vec<_>>())? } else { None };
         for spec in all() {
             let near = if together { of_pod } else { self.agree(pod, &[spec])? };
             self.devices.give(pod, spec, near).await?;
-            self.processors.give(pod, spec, near)?;
+            self.cpu_manager.give(pod, spec, near)?;
             self.memory.give(pod, spec, near)?;
         }
         Ok(())
     }
 
     /// The nodes of the machine that suit all that containers ask for.
-    fn agree(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, Lack> {
+    fn agree(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, AdmissionError> {
         if self.placement.rules.policy == Policy::None {
             return Ok(None);
         }
         let (processors, memory) =
-            (self.processors.wanted(pod, containers.iter().copied()), self.memory.wanted(pod, containers.iter().copied()));
-        let mut wishes: Vec<Wish> = self.devices.wishes(pod, containers);
-        wishes.extend((processors > 0).then(|| self.processors.wish(processors)));
-        wishes.extend((!memory.is_empty()).then(|| self.memory.wish(&memory)));
+            (self.cpu_manager.wanted(pod, containers.iter().copied()), self.memory.wanted(pod, containers.iter().copied()));
+        let mut wishes: Vec<Hints> = self.devices.topology_hints(pod, containers);
+        wishes.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
+        wishes.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));
         self.placement.agree(&wishes)
     }
 
@@ -102,14 +102,14 @@ impl Drivers {
     /// Whether a pod has something that it must give back.
     pub fn hold(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
-        self.devices.has(uid) || self.claims.has(uid) || self.processors.has(uid) || self.memory.has(uid)
+        self.devices.has(uid) || self.claims.has(uid) || self.cpu_manager.has(uid) || self.memory.has(uid)
     }
 
     /// Takes back what a pod has whose containers have ended.
     pub async fn release(&self, pod: &Pod) {
         self.devices.release(model::uid(pod));
         self.memory.release(model::uid(pod));
-        self.processors.release(model::uid(pod)).await;
+        self.cpu_manager.release(model::uid(pod)).await;
         Box::pin(self.claims.release(model::uid(pod))).await;
     }
 }

@@ -1,6 +1,7 @@
-//! Variables from files that a pod's own containers have written: `fileKeyRef`.
+//! `fileKeyRef`: environment variables from files that the pod's own containers have written.
 //!
-//! In: a volume, a path in it, a key. Out: the value. The file is the pod's: it may be anything, and lead anywhere.
+//! Reads the value of a key from a path in a volume. The file is untrusted: it may be of any type, or a link to anywhere.
+//!
 //! <https://kubernetes.io/docs/tasks/inject-data-application/define-environment-variable-via-file/>
 
 use std::path::Path;
@@ -28,7 +29,7 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         }
         let (name, value) = line.split_once('=').ok_or_else(|| mistake("missing '='"))?;
         if name.is_empty() || name.ends_with([' ', '\t']) {
-            return Err(mistake("a name has to stand right before its '='"));
+            return Err(mistake("the name must be immediately followed by '='"));
         }
         if value.starts_with([' ', '\t']) {
             // As a shell has it: the variable is empty.

@@ -1,4 +1,4 @@
-//! The way to the pods for other parts of the kubelet: which there are, and that one must end.
+//! A handle through which other parts of the kubelet list pods and terminate them.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Lifecycle hooks: what runs after a container has started and before it is stopped.
+//! Container lifecycle hooks: `postStart` and `preStop`.
+//!
 //! <https://kubernetes.io/docs/concepts/containers/container-lifecycle-hooks/>
 
 use std::{sync::Arc, time::Duration};
@@ -6,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, LifecycleHandler, Pod};
 
 use super::{model, worker::Worker};
-use crate::probes::{Asker, ask_http};
+use crate::probes::{ProbeRunner, http_get};
 
 /// Longest time for a hook that the pod's grace period does not bound.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,8 +44,8 @@ impl Worker {
         }
         if let Some(get) = &handler.http_get {
             let runtime = Arc::clone(&self.options.runtime);
-            let asker = Asker { runtime, container_id: id.to_owned(), address, spec: Arc::new(spec.clone()) };
-            return tokio::time::timeout(timeout, ask_http(&asker, get)).await.map_err(|_| "timed out".to_owned())?;
+            let asker = ProbeRunner { runtime, container_id: id.to_owned(), address, spec: Arc::new(spec.clone()) };
+            return tokio::time::timeout(timeout, http_get(&asker, get)).await.map_err(|_| "timed out".to_owned())?;
         }
         if let Some(sleep) = &handler.sleep {
             let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));

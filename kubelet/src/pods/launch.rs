@@ -1,7 +1,6 @@
-//! Starts a container: brings what it needs, settles how it is to run, and lets the runtime make it.
+//! Starts a container in a pod's sandbox: prepares its dependencies, builds its configuration and calls the runtime.
 //!
-//! In: a container of a pod that has a sandbox. Out: one that runs, or why there is none. What is waited for longest comes first:
-//! rules of the network, volumes, the image; nothing is asked of vendors' devices before.
+//! The slowest steps come first: network policies, volumes and the image. Device plugins and drivers are called only after those.
 
 use std::{
     net::IpAddr,
@@ -16,7 +15,7 @@ use kontiki_client::events::EventType;
 use serde_json::Value;
 
 use super::{
-    act::{NO_NETWORK, NotStarted},
+    actions::{NO_NETWORK, NotStarted},
     admission,
     config::{self, Parts},
     env_file,
@@ -36,7 +35,7 @@ use crate::{
 };
 
 /// What a container finds around it.
-struct Surroundings {
+struct Dependencies {
     /// Addresses of its pod.
     addresses: Vec<IpAddr>,
     /// What its environment refers to.
@@ -63,15 +62,15 @@ impl Worker {
             NotStarted::new("CreateContainerConfigError", message)
         })?;
         let (log, cpus) = (config::log_directory(&self.options, pod).join(&config.log_path), config.resources.cpus.clone());
-        if let Err(error) = self.make_room(pod, sandbox).await {
+        if let Err(error) = self.raise_pod_limits(pod, sandbox).await {
             // It is tried again once what still runs there has less.
-            tracing::debug!(pod = model::describe(pod), %error, "the pod keeps its limits");
+            tracing::debug!(pod = model::describe(pod), %error, "cannot update the pod's limits");
         }
         let id = self.create(pod, spec, sandbox, config).await?;
         if !self.launch(pod, spec, &id).await {
             return Ok(());
         }
-        self.drivers.processors.settle(&id, model::uid(pod), &spec.name, cpus.as_deref()).await;
+        self.drivers.cpu_manager.settle(&id, model::uid(pod), &spec.name, cpus.as_deref()).await;
         self.note_limits(pod, spec, &id);
         self.container_event(pod, spec, EventType::Normal, "Started", "Container started");
         self.keep_logs(pod, spec, &id, log, attempt).await;
@@ -80,9 +79,9 @@ impl Worker {
     }
 
     /// Waits for the rules of the pod's network, and brings its volumes and what the environment refers to.
-    async fn surroundings(&self, pod: &Pod, spec: &ContainerSpec, addresses: Vec<IpAddr>) -> Result<Surroundings, NotStarted> {
+    async fn surroundings(&self, pod: &Pod, spec: &ContainerSpec, addresses: Vec<IpAddr>) -> Result<Dependencies, NotStarted> {
         if !model::host_network(pod) && !addresses.is_empty() && !(self.options.isolate)(pod, &addresses).await {
-            let message = "network is not ready: the node has yet to apply the pod's network policies";
+            let message = "network is not ready: the node has not applied the pod's network policies yet";
             self.event(pod, EventType::Warning, NO_NETWORK, message);
             return Err(NotStarted {
                 waiting: Some(("ContainerCreating".into(), message.into())),
@@ -106,7 +105,7 @@ impl Worker {
         }
         self.pods.sees_claims(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
         self.image_volumes(pod, &folder, &mut folders).await?;
-        Ok(Surroundings { addresses, sources, folders })
+        Ok(Dependencies { addresses, sources, folders })
     }
 
     /// How a container is to run; or why it cannot, in Kubernetes' words.
@@ -114,12 +113,12 @@ impl Worker {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        around: Surroundings,
+        around: Dependencies,
         image: String,
         attempt: u32,
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
-        let Surroundings { addresses, sources, folders } = around;
+        let Dependencies { addresses, sources, folders } = around;
         let user = self.options.runtime.image_status(&image).await.ok().flatten().map(|image| image.user).unwrap_or_default();
         if let Some(message) = config::root_refusal(pod, spec, &user) {
             return Err(message);
@@ -153,7 +152,7 @@ impl Worker {
 
     /// Adds what the node's own settings, and not the pod, say of a container's resources.
     fn add_limits(&self, pod: &Pod, spec: &ContainerSpec, resources: &mut Resources) {
-        resources.cpus = self.drivers.processors.of(model::uid(pod), &spec.name);
+        resources.cpus = self.drivers.cpu_manager.of(model::uid(pod), &spec.name);
         resources.memory_nodes = self.drivers.memory.of(model::uid(pod), &spec.name);
         resources.is_killed_singly = self.options.configuration.kills_singly;
         if self.options.configuration.limited_swap {
@@ -194,14 +193,14 @@ impl Worker {
     async fn keep_logs(&self, pod: &Pod, spec: &ContainerSpec, id: &str, log: PathBuf, attempt: u32) {
         let links = log_links::folder(&self.options.logs);
         if let Err(error) = log_links::make(&links, pod, &spec.name, id, &log) {
-            tracing::warn!(pod = model::describe(pod), %error, "collectors of logs may miss a container's");
+            tracing::warn!(pod = model::describe(pod), %error, "cannot link a container's log; log collectors may miss it");
         }
         let remove = move || {
             let outlived = log_rotation::remove_outlived(log.parent().unwrap_or(&log), attempt)?;
             log_links::remove_to(&links, &outlived)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
-            tracing::warn!(pod = model::describe(pod), %error, "logs of runs that are long over stay until the pod is deleted");
+            tracing::warn!(pod = model::describe(pod), %error, "cannot remove old logs; they remain until pod deletion");
         }
     }
 
@@ -226,7 +225,7 @@ impl Worker {
         let Some(handler) = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) else { return };
         let Some(address) = self.address(pod, observed) else { return };
         if let Err(error) = self.hook(spec, id, address, handler, None).await {
-            tracing::debug!(pod = model::describe(pod), error, "the hook after the start failed");
+            tracing::debug!(pod = model::describe(pod), error, "the postStart hook failed");
             self.container_event(pod, spec, EventType::Warning, "FailedPostStartHook", "PostStartHook failed");
             self.memory.lock().failed_hooks.insert(id.to_owned(), hooks::failure(pod, spec, handler, &error));
             let stop = Stop {

@@ -1,4 +1,4 @@
-//! Limits of a pod that runs and of its containers: written to their groups when the pod was given others.
+//! Applies an in-place resize: writes the new limits of a running pod and its containers to their cgroups.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -43,7 +43,7 @@ impl Worker {
     }
 
     /// Gives the pod's group what the pod was given, where it has something else. It cannot have less than what runs there.
-    pub(super) async fn make_room(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
+    pub(super) async fn raise_pod_limits(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
         if self.memory.lock().group_limits.as_ref() != Some(&limits) {
             self.options.runtime.update_sandbox(sandbox, limits.clone()).await?;
@@ -74,7 +74,7 @@ impl Worker {
                         &format!("Pod resize error: {}", resize::summary(pod, Some(&error))),
                     );
                 }
-                tracing::debug!(pod = model::describe(pod), error, "limits cannot be changed; they are tried again");
+                tracing::debug!(pod = model::describe(pod), error, "cannot update the limits; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
@@ -82,7 +82,7 @@ impl Worker {
 
     async fn write_limits(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Result<(), RuntimeError> {
         // The pod's group may not have less than a container's: it grows before them and shrinks after them.
-        let grown = self.make_room(pod, sandbox).await;
+        let grown = self.raise_pod_limits(pod, sandbox).await;
         let mut done = Ok(());
         for (id, name) in containers {
             let Some(spec) = model::container(pod, name) else { continue };
@@ -94,7 +94,7 @@ impl Worker {
             }
         }
         if grown.is_err() {
-            self.make_room(pod, sandbox).await?;
+            self.raise_pod_limits(pod, sandbox).await?;
         }
         done
     }

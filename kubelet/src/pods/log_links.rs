@@ -1,6 +1,7 @@
-//! Links to containers' logs in one folder, under names that tell whose they are: collectors of logs look there by default.
+//! Symbolic links to container logs, `/var/log/containers/POD_NAMESPACE_CONTAINER-ID.log`, where log collectors look by default.
 //!
-//! In: containers that have started, and logs that are gone. Out: `/var/log/containers/POD_NAMESPACE_CONTAINER-ID.log`.
+//! A link is created when a container starts and removed with its log.
+//!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/logging/#log-location-node>
 
 use std::{

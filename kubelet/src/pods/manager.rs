@@ -1,4 +1,4 @@
-//! All pods of the node: a worker for each, and the removal of what no pod claims.
+//! The pod manager: runs one worker per pod and removes orphaned resources.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,12 +20,12 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    all::Pods,
     drivers::Drivers,
     environment::Service,
     handle::Handle,
     model::{self, Ended},
-    tiers,
+    pod_list::Pods,
+    qos_cgroups,
     worker::{Desired, Shared, Worker},
 };
 use crate::{
@@ -143,7 +143,7 @@ impl Manager {
             () = cancel.cancelled() => return,
         }
         tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone()));
-        let tiers = tiers::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
+        let tiers = qos_cgroups::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
         tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         loop {
@@ -242,7 +242,7 @@ async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
     drivers.devices.keep(is_known);
     drivers.claims.keep(is_known).await;
     drivers.memory.keep(is_known);
-    drivers.processors.keep(is_known).await;
+    drivers.cpu_manager.keep(is_known).await;
     let is_left = |folder: &std::fs::DirEntry| !folder.file_name().to_str().is_some_and(is_known);
     let left = folders.into_iter().filter(is_left).map(|folder| {
         let (drivers, logs, folder) = (&drivers, options.logs.clone(), folder.path());
@@ -255,7 +255,7 @@ async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
             };
             let removed = tokio::task::spawn_blocking(remove).await;
             if let Ok(Err(error)) = removed {
-                tracing::warn!(%error, "the folder of a pod that is gone stays until the next start");
+                tracing::warn!(%error, "cannot remove an orphaned pod directory; it remains until the next start");
             }
         }
     });
@@ -280,8 +280,10 @@ async fn remove_sandboxes(runtime: &Arc<dyn Runtime>, sandboxes: &[Sandbox], kno
             runtime.remove_sandbox(&sandbox.id).await
         };
         match removed.await {
-            Ok(()) => tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed what was left of a pod"),
-            Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove what is left of a pod"),
+            Ok(()) => {
+                tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed an orphaned pod sandbox")
+            }
+            Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove an orphaned pod sandbox"),
         }
     }
 }

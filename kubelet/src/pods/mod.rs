@@ -1,46 +1,46 @@
-//! Pods on this node: one worker each, from the moment a pod is bound here until nothing of it is left.
+//! Pod lifecycle on this node: one worker per pod, from binding until cleanup is complete.
 //!
-//! In: pods from the API, what the runtime has, results of probes. Out: sandboxes and containers, statuses,
-//! events. A worker looks, plans ([`plan`], pure), acts, reports ([`status`], pure), and waits for news.
+//! From the API's pods, the runtime's state and probe results, workers produce sandboxes, containers, statuses and events. A
+//! worker observes, plans ([`plan`], pure), acts, reports ([`status`], pure) and waits for the next event.
 //! Invariant: a pod is deleted from the API only after all its containers are gone.
 
-mod act;
+mod actions;
 mod admission;
-mod all;
+mod allocation;
 pub mod back_off;
+mod cleanup;
 pub mod config;
+pub mod counters;
 mod crash_loop;
 pub mod downward;
 mod drivers;
 mod env_file;
 pub mod environment;
-mod finish;
 mod handle;
 mod hooks;
 mod launch;
 mod limits;
 mod log_links;
+pub mod lost_containers;
 mod manager;
-mod messages;
 pub mod model;
 mod mounts;
 mod names;
 pub mod plan;
+mod pod_list;
 mod preemption;
 mod probing;
 mod pull;
-pub mod recall;
+mod qos_cgroups;
 mod reporter;
 pub(crate) mod resize;
 mod restart;
-mod room;
-mod rounds;
 mod selection;
-pub mod started;
 pub mod status;
+mod status_update;
 mod stopping;
-mod telling;
-mod tiers;
+mod sync_loop;
+mod termination_message;
 mod worker;
 
-pub use self::{all::Pods, drivers::Drivers, handle::Handle, manager::Manager};
+pub use self::{drivers::Drivers, handle::Handle, manager::Manager, pod_list::Pods};

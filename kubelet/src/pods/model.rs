@@ -1,4 +1,4 @@
-//! What a worker knows of its pod beside the API's object, and small questions about that object.
+//! A worker's state about its pod beyond the API object, and accessors for that object.
 
 use std::{
     borrow::Cow,
@@ -28,7 +28,7 @@ pub struct Observed {
     pub containers: Vec<Container>,
 }
 
-impl Memory {
+impl WorkerState {
     /// Takes note of the runs that are there.
     pub fn count_runs(&mut self, observed: &Observed) {
         for container in observed.containers.iter().filter(|container| container.state != ContainerState::Created) {
@@ -47,7 +47,7 @@ impl Memory {
     }
 }
 
-impl Memory {
+impl WorkerState {
     /// Forgets what was remembered of containers that are gone.
     pub fn forget_gone(&mut self, observed: &Observed) {
         let is_there = |id: &str| observed.containers.iter().any(|container| container.id == id);
@@ -114,7 +114,7 @@ impl Ended {
 
 /// What a worker remembers from look to look.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
+pub struct WorkerState {
     /// Starts that failed, by container; the sandbox's under the empty name.
     pub failures: BTreeMap<String, Failure>,
     /// Restarts since the last long run, by container.

@@ -1,4 +1,4 @@
-//! What a container sees of the node: volumes, and the files that the kubelet writes for it.
+//! A container's mounts: volumes, and the files that the kubelet writes for it.
 
 use std::{
     collections::BTreeSet,
@@ -73,9 +73,9 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
 /// device may have some among its files, made by whoever liked to have them.
 pub fn devices(pod: &Pod, spec: &ContainerSpec, folders: &Folders) -> Result<Vec<Mount>, String> {
     let device = |device: &VolumeDevice| {
-        let host_path = folders.get(&device.name).ok_or_else(|| format!("volume {} is not there", device.name))?.clone();
+        let host_path = folders.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
         if !fs::metadata(&host_path).is_ok_and(|metadata| metadata.file_type().is_block_device()) {
-            return Err(format!("volume {} is no block device", device.name));
+            return Err(format!("volume {} is not a block device", device.name));
         }
         let read_only = is_only_read(pod, &device.name);
         Ok(Mount { host_path, container_path: PathBuf::from(&device.device_path), read_only, ..Mount::default() })
@@ -148,7 +148,7 @@ mod tests {
             ..ContainerSpec::default()
         };
         let folders = Folders::from([("v".to_owned(), PathBuf::from("/dev"))]);
-        assert_eq!(devices(&Pod::default(), &spec, &folders), Err("volume v is no block device".to_owned()));
+        assert_eq!(devices(&Pod::default(), &spec, &folders), Err("volume v is not a block device".to_owned()));
     }
 
     #[test]

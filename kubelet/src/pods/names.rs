@@ -1,4 +1,4 @@
-//! Names in a pod: its host name, `/etc/hosts`, `/etc/resolv.conf`. Pure.
+//! A pod's hostname, `/etc/hosts` and `/etc/resolv.conf`. Pure.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What to do next for a pod. Pure: the pod, what the runtime has, what the worker remembers, the time.
+//! Computes the next actions for a pod from its spec, the runtime's state, the worker's state and the time. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>
 
@@ -12,14 +12,14 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 pub use self::stops::Stop;
 use super::{
     back_off, config, crash_loop,
-    model::{self, Memory, Observed, is_sidecar},
+    model::{self, Observed, WorkerState, is_sidecar},
     resize,
     restart::{Round, begins_anew, may_restart, restarts, survives_probes},
 };
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
 /// What is told of a container that ends because of another one's end.
-const ANEW: &str = "All containers of the pod begin anew";
+const ANEW: &str = "Restarting all containers of the pod";
 
 /// One thing to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Plan {
 }
 
 /// Decides. `removed` says that the API no longer has the pod.
-pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &Memory, now: Timestamp) -> Plan {
+pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     if removed || model::is_deleted(pod) {
         take_down(pod, removed, observed, memory, &mut plan);
@@ -99,7 +99,7 @@ pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &Memory, now:
 }
 
 /// Whether the containers have done all that they will do.
-pub fn is_over(pod: &Pod, observed: &Observed, memory: &Memory, now: Timestamp) -> bool {
+pub fn is_over(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> bool {
     if model::is_over(pod) {
         return true;
     }
@@ -136,13 +136,13 @@ fn grace(pod: &Pod) -> Duration {
 }
 
 /// The time that the pod asks for, or less where the node has less.
-fn last_grace(pod: &Pod, memory: &Memory) -> Duration {
+fn last_grace(pod: &Pod, memory: &WorkerState) -> Duration {
     let given = memory.ended.as_ref().and_then(|ended| ended.grace);
     given.map_or_else(|| grace(pod), |given| given.min(grace(pod)))
 }
 
 /// The pod is deleted: everything goes.
-fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &Memory, plan: &mut Plan) {
+fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
     // A pod that vanished from the API without ceremony was deleted by force. One whose file went ends in order.
     let grace = if removed && !model::is_deleted(pod) && !model::is_static(pod) {
         Duration::from_secs(1)
@@ -164,7 +164,7 @@ fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &Memory, pla
 }
 
 /// The pod is over: nothing runs any more, logs stay.
-fn end(pod: &Pod, observed: &Observed, memory: &Memory, plan: &mut Plan) {
+fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
     plan.actions.extend(stops::all(pod, observed, last_grace(pod, memory)).into_iter().map(Action::Stop));
     if !plan.actions.is_empty() {
         return;
@@ -173,7 +173,7 @@ fn end(pod: &Pod, observed: &Observed, memory: &Memory, plan: &mut Plan) {
     plan.actions.extend(ready.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
 }
 
-fn run(pod: &Pod, observed: &Observed, memory: &Memory, now: Timestamp, plan: &mut Plan) {
+fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
     let newest = observed.sandboxes.iter().max_by_key(|sandbox| sandbox.attempt);
     let Some(sandbox) = newest.filter(|sandbox| sandbox.state == SandboxState::Ready) else {
         replace_sandbox(newest, observed, memory, now, plan);
@@ -214,12 +214,12 @@ fn is_ephemeral(pod: &Pod, container: &Container) -> bool {
 }
 
 /// When `activeDeadlineSeconds` are over; never for a pod that has ended before.
-pub fn deadline(pod: &Pod, memory: &Memory) -> Option<Timestamp> {
+pub fn deadline(pod: &Pod, memory: &WorkerState) -> Option<Timestamp> {
     let seconds = pod.spec.as_ref()?.active_deadline_seconds.filter(|_| !model::is_over(pod))?;
     memory.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
 }
 
-fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &Memory, now: Timestamp, plan: &mut Plan) {
+fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
     // Nothing is planned meanwhile: a worker that has acted looks again at once.
     if let Some(failure) = memory.failures.get("").filter(|failure| failure.retry_at > now) {
         plan.wake_at(failure.retry_at);
@@ -246,7 +246,7 @@ fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
 }
 
 /// Brings the init containers on; says whether the others may start.
-fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &Memory, now: Timestamp, plan: &mut Plan) -> bool {
+fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) -> bool {
     let round = Round::of(pod, observed, memory, now);
     let here = |name: &str| observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest));
     // Their containers may be gone, and sidecars wait for their next start; later ones that started prove that they were done.
@@ -285,7 +285,7 @@ fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &Memory
     true
 }
 
-fn verdicts(memory: &Memory, container: &Container) -> crate::probes::Verdicts {
+fn verdicts(memory: &WorkerState, container: &Container) -> crate::probes::Verdicts {
     memory.verdicts.get(&container.id).copied().unwrap_or_default()
 }
 
@@ -295,7 +295,7 @@ fn keep(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     observed: &Observed,
-    memory: &Memory,
+    memory: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) {
@@ -341,7 +341,7 @@ pub fn is_outdated(spec: &ContainerSpec, container: &Container) -> bool {
 }
 
 /// Makes a running container's limits those that it was given.
-fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &Memory, plan: &mut Plan) {
+fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState, plan: &mut Plan) {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
     let Some(has) = memory.actuated.get(&newest.id).filter(|has| !resize::alike(has, &wanted)) else { return };
     if resize::needs_restart(spec, has, &wanted) {
@@ -358,7 +358,7 @@ fn begin(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     observed: &Observed,
-    memory: &Memory,
+    memory: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) {

@@ -1,6 +1,7 @@
-//! Room for a critical pod where the node has none left: less important pods go.
+//! Preempts less important pods to admit a critical pod on a full node.
 //!
-//! In: what the pod lacks, and the others. Out: those who go, as few as will do, and first those who were promised least.
+//! Selects as few victims as will free the missing resources, lowest QoS class first.
+//!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/guaranteed-scheduling-critical-addon-pods/>
 
 use std::{sync::Arc, time::Duration};
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use super::{
     admission, config,
     model::{self, Ended},
-    resize::{self, Room},
+    resize::{self, NodeResources},
     worker::{Desired, Worker},
 };
 use crate::eviction::rank::is_critical;
@@ -27,7 +28,7 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// What is missing: thousandths of a CPU, bytes of memory, places for pods. Nothing is below 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Lack([i64; 3]);
+struct Shortfall([i64; 3]);
 
 /// What a pod leaves when it goes.
 fn left_by(pod: &Pod) -> [i64; 3] {
@@ -35,9 +36,9 @@ fn left_by(pod: &Pod) -> [i64; 3] {
     [cpu, memory, 1]
 }
 
-impl Lack {
+impl Shortfall {
     /// Of a pod beside the others.
-    fn of(pod: &Pod, room: &Room, others: usize, pods_max: u64) -> Self {
+    fn of(pod: &Pod, room: &NodeResources, others: usize, pods_max: u64) -> Self {
         let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let [cpu, memory, one] = left_by(pod);
         let beyond = |wanted: i64, used: i64, all: i64| if wanted > 0 { (wanted.saturating_add(used) - all).max(0) } else { 0 };
@@ -76,7 +77,7 @@ impl Lack {
 
 /// Takes pods out of a list until nothing is missing, or nobody is left; each time the one that leaves most of what is, of several
 /// the smallest.
-fn take(mut pods: Vec<Arc<Pod>>, mut lack: Lack) -> Vec<Arc<Pod>> {
+fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
     let mut taken = Vec::new();
     while !lack.is_none() {
         let size = |pod: &Pod| {
@@ -100,7 +101,7 @@ fn goes_before(pod: &Pod, other: &Pod) -> bool {
 }
 
 /// The pods that go; what would still be missing if all went that may is an error.
-fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Lack) -> Result<Vec<Arc<Pod>>, Lack> {
+fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
     let of = |class: &str| -> Vec<Arc<Pod>> {
         let less = others.iter().filter(|other| goes_before(pod, other));
         less.filter(|other| config::qos_class(other) == class).cloned().collect()
@@ -118,17 +119,17 @@ fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Lack) -> Result<Vec<Arc<Pod>>, 
 
 impl Worker {
     /// Lets others go for a critical pod, and waits for that; says why it cannot be taken all the same.
-    pub(super) async fn make_way(
+    pub(super) async fn preempt(
         &self,
         pod: &Pod,
         others: &[Arc<Pod>],
-        room: &Room,
+        room: &NodeResources,
         desired: &mut watch::Receiver<Desired>,
     ) -> Option<Ended> {
         if let Some(refused) = admission::refuse_for_ports(pod, others) {
             return Some(refused);
         }
-        let lack = Lack::of(pod, room, others.len(), self.options.capacity.pods);
+        let lack = Shortfall::of(pod, room, others.len(), self.options.capacity.pods);
         let victims = match victims(pod, others, lack) {
             Ok(victims) => victims,
             Err(missing) => return Some(admission::without_victims(&missing.describe())),
@@ -192,23 +193,24 @@ mod tests {
             pod("promised", 0, whole.clone(), whole),
             cpu("system", CRITICAL, "1"),
         ];
-        let names = |lack| -> Result<Vec<String>, Lack> {
+        let names = |lack| -> Result<Vec<String>, Shortfall> {
             let found = victims(&cpu("new", CRITICAL, "1"), &others, lack)?;
             Ok(found.iter().map(|pod| model::name(pod).to_owned()).collect())
         };
-        let words = |names: &[&str]| -> Result<Vec<String>, Lack> { Ok(names.iter().map(|name| (*name).to_owned()).collect()) };
-        assert_eq!(names(Lack([250, 0, 0])), words(&["fitting"]));
-        assert_eq!(names(Lack([1200, 0, 0])), words(&["large", "fitting"]));
-        assert_eq!(names(Lack([1500, 0, 0])), words(&["large", "small", "promised"]), "who was promised all goes last");
-        assert_eq!(names(Lack([0, 0, 1])), words(&["idle"]));
-        assert_eq!(names(Lack([2000, 0, 0])).map_err(Lack::describe), Err("[(res: cpu, q: 200), ]".to_owned()));
+        let words =
+            |names: &[&str]| -> Result<Vec<String>, Shortfall> { Ok(names.iter().map(|name| (*name).to_owned()).collect()) };
+        assert_eq!(names(Shortfall([250, 0, 0])), words(&["fitting"]));
+        assert_eq!(names(Shortfall([1200, 0, 0])), words(&["large", "fitting"]));
+        assert_eq!(names(Shortfall([1500, 0, 0])), words(&["large", "small", "promised"]), "who was promised all goes last");
+        assert_eq!(names(Shortfall([0, 0, 1])), words(&["idle"]));
+        assert_eq!(names(Shortfall([2000, 0, 0])).map_err(Shortfall::describe), Err("[(res: cpu, q: 200), ]".to_owned()));
     }
 
     #[test]
     fn what_a_pod_lacks() {
         let amount = |cpu, memory| resize::Amount { cpu, memory };
-        let room = Room { allocatable: amount(1000, 100), used: amount(900, 200), ..Room::default() };
-        assert_eq!(Lack::of(&cpu("a", 0, "300m"), &room, 110, 110), Lack([200, 0, 1]), "it asks for no memory");
+        let room = NodeResources { allocatable: amount(1000, 100), used: amount(900, 200), ..NodeResources::default() };
+        assert_eq!(Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110), Shortfall([200, 0, 1]), "it asks for no memory");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! The probes of a pod's containers: begun and ended with them, and what they have found.
+//! Starts and stops the probes of a pod's containers together with the containers, and collects their results.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -9,13 +9,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    lost_containers::SCHEME,
     model::{self, Observed},
-    recall::SCHEME,
     worker::Worker,
 };
 use crate::{
     metrics::{self, Probed},
-    probes::{self, Asker, Kind, Told, Verdicts},
+    probes::{self, Kind, ProbeEvent, ProbeRunner, Verdicts},
     runtime::{Container, ContainerState},
 };
 
@@ -79,13 +79,13 @@ impl Worker {
             if kind == Kind::Startup && is_started {
                 continue;
             }
-            let asker = Asker {
+            let asker = ProbeRunner {
                 runtime: Arc::clone(&self.options.runtime),
                 container_id: container.id.clone(),
                 address,
                 spec: Arc::clone(&spec),
             };
-            let tell = self.teller(pod, &spec, &container.id, prober.labels.clone());
+            let tell = self.probe_callback(pod, &spec, &container.id, prober.labels.clone());
             let wait = probes::first_wait(probe, age, self.pods.started.is_older(container.started_at));
             let cancel = if kind == Kind::Readiness { &prober.cancel } else { &prober.is_ending };
             tokio::spawn(probes::run(kind, probe.clone(), wait, asker, has_started.clone(), tell, cancel.clone()));
@@ -94,26 +94,26 @@ impl Worker {
     }
 
     /// What a prober calls; it must not keep the worker alive.
-    fn teller(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Tell {
+    fn probe_callback(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Callback {
         let (recorder, object) = (self.recorder.clone(), model::reference(pod, Some(spec)));
         let (wake, id) = (Arc::clone(&self.wake), id.to_owned());
         let found = self.news.clone();
         Arc::new(move |kind, told| match told {
-            Told::Answer(is_good, took) => {
+            ProbeEvent::Answer(is_good, took) => {
                 let result = if is_good { "successful" } else { "failed" };
                 metrics::probed(&Probed { probe_type: kind.title(), result, ..labels.clone() }, took);
             }
-            Told::Failure(message) => {
+            ProbeEvent::Failure(message) => {
                 recorder.event(&object, EventType::Warning, "Unhealthy", format!("{} probe failed: {message}", kind.title()));
             }
-            Told::Warning(message) => {
+            ProbeEvent::Warning(message) => {
                 recorder.event(&object, EventType::Warning, "ProbeWarning", format!("{} probe warning: {message}", kind.title()));
             }
-            Told::Unasked(message) => {
+            ProbeEvent::Unasked(message) => {
                 let text = format!("{} probe errored and resulted in unknown state: {message}", kind.title());
                 recorder.event(&object, EventType::Warning, "Unhealthy", text);
             }
-            Told::Verdict(verdict) => {
+            ProbeEvent::Verdict(verdict) => {
                 found.lock().push((id.clone(), kind, verdict));
                 wake.notify_one();
             }
@@ -121,7 +121,7 @@ impl Worker {
     }
 
     /// Takes over what the probers have found.
-    pub(super) fn take_news(&self) {
+    pub(super) fn collect_probe_results(&self) {
         let news = std::mem::take(&mut *self.news.lock());
         let mut memory = self.memory.lock();
         for (id, kind, verdict) in news {

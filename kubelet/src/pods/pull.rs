@@ -1,4 +1,5 @@
-//! Gets a container's image onto the node, by its pull policy.
+//! Ensures that a container's image is on the node, according to its pull policy.
+//!
 //! <https://kubernetes.io/docs/concepts/containers/images/#image-pull-policy>
 
 use std::{
@@ -137,7 +138,7 @@ impl Worker {
 
     /// Pulls with each of the pod's credentials, then with the node's.
     async fn pull(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
-        let unwritten = |error: io::Error| format!("it cannot be written down who may use it: {error}");
+        let unwritten = |error: io::Error| format!("cannot save the image access records: {error}");
         let mut first = None;
         for (auth, credential) in self.credentials(pod, image).await {
             let found = |id: &str| {
@@ -173,7 +174,7 @@ impl Worker {
         let known = self.images.private();
         let Ok(images) = self.options.runtime.list_images().await else { return };
         if let Err(error) = self.images.forget(&known, |id| images.iter().any(|image| image.id == id)) {
-            tracing::debug!(%error, "images that are gone are forgotten later");
+            tracing::debug!(%error, "cannot prune the access records of removed images yet");
         }
     }
 

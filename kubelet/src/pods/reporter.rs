@@ -1,4 +1,4 @@
-//! Sends a pod's status, the newest only, without holding up its worker.
+//! Sends a pod's latest status to the API server without blocking its worker.
 
 use std::{
     sync::{
@@ -112,7 +112,7 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                     sent.send_replace(status);
                 }
                 Err(error) => {
-                    tracing::warn!(pod = target.name, %error, "cannot report a pod's status; trying again");
+                    tracing::warn!(pod = target.name, %error, "cannot report a pod's status; retrying");
                     let jitter = rand::rng().random_range(0.75..1.25);
                     tokio::time::sleep(pause.mul_f64(jitter)).await;
                     pause = (pause * 2).min(RETRY.1);

@@ -1,7 +1,8 @@
-//! Resources of a pod that runs: what it was given, what it wishes for, what its groups have. Pure.
+//! In-place pod resize: the desired, allocated and actuated resources of a running pod. Pure.
 //!
-//! A wish (`spec`) becomes an allocation when the node has room for it, and an allocation becomes limits in the
-//! containers' groups, by writing them or, where the container wants it so, by a restart.
+//! The desired resources (`spec`) are allocated when the node has capacity for them. An allocation is actuated by writing the
+//! limits to the containers' cgroups or, if the container's resize policy requires it, by a restart.
+//!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>
 
 use std::collections::BTreeMap;
@@ -51,7 +52,7 @@ pub struct Amount {
 
 /// The node's room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct NodeResources {
     /// All that pods may have.
     pub allocatable: Amount,
     /// What other pods have.
@@ -134,7 +135,7 @@ impl Allocation {
     }
 
     /// Grants the wish of a specification, if the node has room for it; that is looked at only for a new wish.
-    pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> Room) -> Self {
+    pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
         let wish = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
         let wish: BTreeMap<_, _> = wish.chain([(WHOLE.to_owned(), whole(pod))]).collect();
         let same = wish.iter().all(|(name, wanted)| self.containers.get(name).is_none_or(|given| alike(given, wanted)));
@@ -293,8 +294,12 @@ mod tests {
         serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
     }
 
-    fn room(all: i64, used: i64) -> Room {
-        Room { allocatable: Amount { cpu: all, memory: i64::MAX }, used: Amount { cpu: used, memory: 0 }, cpu_is_fixed: false }
+    fn room(all: i64, used: i64) -> NodeResources {
+        NodeResources {
+            allocatable: Amount { cpu: all, memory: i64::MAX },
+            used: Amount { cpu: used, memory: 0 },
+            cpu_is_fixed: false,
+        }
     }
 
     #[test]
@@ -307,7 +312,7 @@ mod tests {
             assert_eq!(next.pending.as_ref().map(|pending| pending.reason), reason, "{cpu}");
             assert_eq!(next.containers == first.containers, reason.is_some(), "{cpu}");
         }
-        let fixed = first.grant(&pod("100m", "NotRequired"), || Room { cpu_is_fixed: true, ..room(1000, 0) });
+        let fixed = first.grant(&pod("100m", "NotRequired"), || NodeResources { cpu_is_fixed: true, ..room(1000, 0) });
         assert_eq!(fixed.pending.map(|pending| pending.reason), Some("Infeasible"), "the container has processors of its own");
         let less = first.grant(&pod("100m", "NotRequired"), || room(1000, 5000));
         assert_eq!(less.pending, None, "what shrinks always fits");

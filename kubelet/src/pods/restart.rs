@@ -1,4 +1,4 @@
-//! What is started again when a container has ended: that container, or all of its pod. Pure.
+//! Restart policies and rules: whether a container's exit restarts that container or all containers of its pod. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#container-restart-rules>
 
@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, ContainerStatus, Pod};
 
 use super::{
-    model::{self, Memory, Observed},
-    recall::SCHEME,
+    lost_containers::SCHEME,
+    model::{self, Observed, WorkerState},
 };
 use crate::runtime::{Container, ContainerState};
 
@@ -36,7 +36,7 @@ pub fn survives_probes(pod: &Pod, spec: &ContainerSpec) -> bool {
 
 /// Whether a container that ended so is started again: because it was ended for that, by its own rules, its own policy, the pod's
 /// policy.
-pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: &Memory) -> bool {
+pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: &WorkerState) -> bool {
     if memory.replaced.contains(&container.id) || action(spec, container).is_some() {
         return true;
     }
@@ -76,7 +76,7 @@ fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Co
     })
 }
 
-impl Memory {
+impl WorkerState {
     /// Takes note of ends that let all of the pod begin anew. What was started by then belongs to the past, also what was
     /// started after that end; that a container runs again says that its end was noticed before.
     pub fn note_ends(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
@@ -89,7 +89,7 @@ impl Memory {
     }
 }
 
-impl Memory {
+impl WorkerState {
     /// Takes over whom the kubelet before this one was to start anew: the status says that they wait for that.
     pub fn note_known(&mut self, pod: &Pod) {
         let Some(status) = &pod.status else { return };
@@ -114,7 +114,7 @@ pub struct Round {
 
 impl Round {
     /// Of what the runtime has and the worker remembers.
-    pub fn of(pod: &Pod, observed: &Observed, memory: &Memory, now: Timestamp) -> Self {
+    pub fn of(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Self {
         let noticed = ends(pod, observed).filter_map(|end| memory.begun_anew.get(&end.id).copied());
         // After a clock was put back, what is started now would be older than that, and never young enough.
         let since = noticed.filter(|noticed| i128::from(*noticed) <= now.as_nanosecond()).max();

@@ -1,6 +1,7 @@
-//! Whether a pod and its node suit each other by what each says of the other. Pure.
+//! Checks a pod's node selector, node affinity and tolerations against its node. Pure.
 //!
-//! The scheduler sees to that, but whoever writes a node's name into a pod did not ask it.
+//! The scheduler checks the same, but a pod that is created with `nodeName` bypasses it.
+//!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node/>
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};

@@ -1,4 +1,4 @@
-//! The status of a pod. Pure: the pod, what the runtime has, what the worker remembers, what it plans.
+//! Computes a pod's status from its spec, the runtime's state, the worker's state and the plan. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#pod-phase>
 
@@ -13,10 +13,9 @@ use serde_json::{Value, json};
 pub use self::conditions::owned;
 use super::{
     config,
-    model::{self, Memory, Observed, is_sidecar},
-    plan,
-    recall::{self, SCHEME},
-    resize,
+    lost_containers::{self, SCHEME},
+    model::{self, Observed, WorkerState, is_sidecar},
+    plan, resize,
 };
 use crate::runtime::{Container, ContainerState};
 
@@ -27,7 +26,7 @@ pub struct Input<'a> {
     /// What the runtime has.
     pub observed: &'a Observed,
     /// What the worker remembers.
-    pub memory: &'a Memory,
+    pub memory: &'a WorkerState,
     /// Why containers wait: reason and message by name.
     pub waiting: &'a BTreeMap<String, (String, String)>,
     /// Addresses of the node.
@@ -200,7 +199,7 @@ impl Input<'_> {
         // While it waited for its next start, its own end was told of as the last.
         let own = format!("{SCHEME}{}", newest.id);
         let is_another = |end: &ContainerStateTerminated| end.container_id.as_ref() != Some(&own);
-        match recall::last_seen(known) {
+        match lost_containers::last_seen(known) {
             Some(mut before) if before.id != newest.id => {
                 if before.state == ContainerState::Unknown {
                     // It ended no later than this, in case the time of its loss went with a restart of the kubelet.

@@ -1,4 +1,4 @@
-//! Ends containers: tells of it, runs their hooks, keeps their order.
+//! Stops containers in the required order, recording events and running their `preStop` hooks.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! The worker of one pod: what it has, and its look at the pod.
+//! The worker of one pod: its state, and the step that observes the pod and plans its actions.
 
 use std::{
     collections::HashMap,
@@ -22,7 +22,7 @@ use super::{
     Handle, Pods,
     drivers::Drivers,
     environment::Service,
-    model::{self, Ended, Memory, Observed},
+    model::{self, Ended, Observed, WorkerState},
     plan::{self, Action, Plan},
     probing::Prober,
     status::{Input, is_terminal},
@@ -98,7 +98,7 @@ pub struct Worker {
     pub(super) drivers: Drivers,
     pub(super) images: Arc<ImageAccess>,
     pub(super) handle: Handle,
-    pub(super) memory: Mutex<Memory>,
+    pub(super) memory: Mutex<WorkerState>,
     pub(super) recorder: Recorder,
     /// Rung when the runtime or a probe has news.
     pub(super) wake: Arc<Notify>,
@@ -144,11 +144,11 @@ impl Worker {
     }
 
     /// Sees how the pod is, reports it, and plans what to do.
-    pub(super) async fn look(&self, desired: &Desired, status: &watch::Sender<Value>) -> (Pod, Observed, Plan) {
+    pub(super) async fn observe_and_plan(&self, desired: &Desired, status: &watch::Sender<Value>) -> (Pod, Observed, Plan) {
         let observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
-        self.take_news();
+        self.collect_probe_results();
         self.memory.lock().forget_gone(&observed);
         self.check_deadline(&pod, now);
         if let Some(ended) = &desired.ended {
@@ -183,7 +183,7 @@ impl Worker {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
             metrics::pod_started(since(memory.start_time), since(created));
         }
-        self.tell_of_waits(&pod, &plan);
+        self.record_waiting_events(&pod, &plan);
         // What is ended to start anew does so in one step, as in Kubernetes: nobody is told of the moment between.
         let is_replaced = |name: &str| observed.newest(name).is_some_and(|ended| memory.replaced.contains(&ended.id));
         let is_between =
@@ -196,7 +196,7 @@ impl Worker {
 
     pub(super) async fn observe(&self, uid: &str) -> Observed {
         self.making.wait().await;
-        let (mut sandboxes, containers) = self.options.runtime.look_at_pod(uid).await.unwrap_or_default();
+        let (mut sandboxes, containers) = self.options.runtime.pod_state(uid).await.unwrap_or_default();
         sandboxes.sort_by_key(|sandbox| sandbox.attempt);
         Observed { sandboxes, containers }
     }

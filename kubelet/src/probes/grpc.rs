@@ -1,4 +1,4 @@
-//! `grpc.health.v1.Health/Check`, asked over HTTP/2 by hand: the two messages have one field each.
+//! A minimal `grpc.health.v1.Health/Check` client directly on HTTP/2. The request and the response have one field each.
 //!
 //! <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>
 
@@ -58,7 +58,7 @@ fn status(mut frame: Bytes) -> Option<u64> {
 }
 
 /// Asks once; the words of a failure go into an event.
-pub async fn ask(address: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
+pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
     let unreachable = |error: &dyn std::fmt::Display| {
         format!("timeout: failed to connect service {:?} within {}s: {error}", address.to_string(), timeout.as_secs())
     };
@@ -101,7 +101,7 @@ fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str
             let name = usize::try_from(other).ok().and_then(|other| STATUSES.get(other)).copied().unwrap_or("UNKNOWN");
             Err(format!("service unhealthy (responded with {name:?})"))
         }
-        None => Err(format!("error: health rpc probe failed: the answer for {service:?} makes no sense")),
+        None => Err(format!("error: health rpc probe failed: malformed response for {service:?}")),
     }
 }
 

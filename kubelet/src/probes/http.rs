@@ -1,7 +1,8 @@
-//! HTTP requests of probes and hooks.
+//! HTTP requests of probes and lifecycle hooks.
 //!
-//! In: an address and headers. Out: the answer, after redirects that stay with the host: who leads a probe elsewhere says nothing
-//! of the container. <https://kubernetes.io/docs/tasks/configure-pod-container/configure-liveness-readiness-startup-probes/#http-probes>
+//! Only redirects to the same host are followed, because another host's response does not reflect the container's health.
+//!
+//! <https://kubernetes.io/docs/tasks/configure-pod-container/configure-liveness-readiness-startup-probes/#http-probes>
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ const REDIRECTS_MAX: usize = 10;
 pub const NO_TLS: &str = "http: server gave HTTP response to HTTPS client";
 
 /// What a server answered.
-pub struct Answer {
+pub struct Response {
     /// Status code.
     pub status: u16,
     /// The beginning of the body.
@@ -37,7 +38,7 @@ pub struct Answer {
 }
 
 /// Asks, and follows redirects; errors are in the words of Kubernetes' client.
-pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Answer, String> {
+pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> {
     let mut at = Url::parse(url).map_err(|error| format!("Get \"{url}\": {error}"))?;
     for _ in 0..=REDIRECTS_MAX {
         let answer = ask(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
@@ -50,13 +51,13 @@ pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Answer, String> {
 }
 
 /// Where an answer leads on the same host.
-fn next(at: &Url, answer: &Answer) -> Option<Url> {
+fn next(at: &Url, answer: &Response) -> Option<Url> {
     let leads = matches!(answer.status, 301 | 302 | 303 | 307 | 308);
     let next = at.join(answer.location.as_deref().filter(|_| leads)?).ok()?;
     (next.host_str() == at.host_str()).then_some(next)
 }
 
-async fn ask(url: &Url, headers: &[HTTPHeader]) -> Result<Answer, String> {
+async fn ask(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String> {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(80));
     let address = host.trim_matches(['[', ']']);
     let stream = TcpStream::connect((address, port)).await.map_err(|error| {
@@ -87,7 +88,7 @@ async fn ask(url: &Url, headers: &[HTTPHeader]) -> Result<Answer, String> {
     send(stream, request).await
 }
 
-async fn send<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Answer, String>
+async fn send<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Response, String>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
@@ -99,7 +100,7 @@ where
     // The rest does not matter, but some servers log an error where nobody reads.
     let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     connection.abort();
-    Ok(Answer { status, body, location })
+    Ok(Response { status, body, location })
 }
 
 fn connector() -> TlsConnector {
@@ -163,7 +164,7 @@ mod tests {
     fn redirects_are_followed_on_the_same_host_alone() {
         let at = Url::parse("http://10.0.0.1:8080/redirect?loc=x").unwrap();
         let lead = |status, location: &str| {
-            let answer = Answer { status, body: Bytes::new(), location: Some(location.to_owned()) };
+            let answer = Response { status, body: Bytes::new(), location: Some(location.to_owned()) };
             next(&at, &answer).map(String::from)
         };
         assert_eq!(lead(302, "/healthz").as_deref(), Some("http://10.0.0.1:8080/healthz"));

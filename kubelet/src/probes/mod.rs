@@ -1,11 +1,12 @@
-//! Probes: asked at their period, counted against their thresholds.
+//! Runs a container's probes at their periods and applies their success and failure thresholds.
 //!
-//! In: a container's probes. Out: a verdict for each of live, ready and started, and a call when one changes.
+//! Keeps a result for each of liveness, readiness and startup, and invokes a callback when one changes.
+//!
 //! <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/>
 
-mod ask;
 mod grpc;
 mod http;
+mod runner;
 
 use std::{
     sync::Arc,
@@ -16,7 +17,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Probe};
 use rand::Rng;
 use tokio_util::sync::CancellationToken;
 
-pub use self::ask::{Asker, Outcome, get as ask_http};
+pub use self::runner::{Outcome, ProbeRunner, get as http_get};
 
 /// What the probes of one container found; `None` is not known yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,11 +79,11 @@ impl Count {
 }
 
 /// What a prober tells its worker.
-pub type Tell = Arc<dyn Fn(Kind, Told) + Send + Sync>;
+pub type Callback = Arc<dyn Fn(Kind, ProbeEvent) + Send + Sync>;
 
 /// News of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum ProbeEvent {
     /// An answer, whether it was good, and how long it took.
     Answer(bool, Duration),
     /// A verdict that is new.
@@ -131,9 +132,9 @@ pub async fn run(
     kind: Kind,
     probe: Probe,
     wait: Duration,
-    asker: Asker,
+    asker: ProbeRunner,
     mut started: tokio::sync::watch::Receiver<bool>,
-    tell: Tell,
+    tell: Callback,
     cancel: CancellationToken,
 ) {
     let timeout = seconds(probe.timeout_seconds.filter(|timeout| *timeout > 0), 1);
@@ -144,7 +145,7 @@ pub async fn run(
         }
         let ask = || async {
             let asked = Instant::now();
-            let outcome = asker.ask(&probe, timeout).await;
+            let outcome = asker.run(&probe, timeout).await;
             (outcome, asked.elapsed())
         };
         let is_new = kind == Kind::Readiness && wait.is_zero();
@@ -161,21 +162,21 @@ pub async fn run(
             };
             let (is_good, event) = match outcome {
                 Outcome::Success => (true, None),
-                Outcome::Warning(message) => (true, Some(Told::Warning(message))),
-                Outcome::Failure(message) => (false, Some(Told::Failure(message))),
+                Outcome::Warning(message) => (true, Some(ProbeEvent::Warning(message))),
+                Outcome::Failure(message) => (false, Some(ProbeEvent::Failure(message))),
                 Outcome::Unasked(message) => {
-                    tell(kind, Told::Unasked(message));
+                    tell(kind, ProbeEvent::Unasked(message));
                     continue;
                 }
             };
-            tell(kind, Told::Answer(is_good, took));
+            tell(kind, ProbeEvent::Answer(is_good, took));
             if let Some(event) = event {
                 tell(kind, event);
             }
             let verdict = count.take(is_good, &probe);
             if verdict.is_some() && verdict != told {
                 told = verdict;
-                tell(kind, Told::Verdict(verdict == Some(true)));
+                tell(kind, ProbeEvent::Verdict(verdict == Some(true)));
             }
             // A container that has started is not asked again; one that failed is about to be killed.
             let over = match kind {

@@ -1,14 +1,14 @@
-//! The seam between the kubelet and what runs containers, shaped like CRI v1.
+//! The interface between the kubelet and the container runtime, modelled on CRI v1.
 //!
-//! In: sandboxes, containers and images to make, start, stop and remove. Out: what exists and what state it is in. An implementation
-//! keeps everything that must outlive the kubelet on disk and in shims: a new kubelet finds it with [`Runtime::list_sandboxes`] and
-//! [`Runtime::list_containers`]. Every operation may be repeated: stopping what has stopped and removing what is gone succeed.
+//! It creates, starts, stops, removes and lists sandboxes, containers and images. An implementation keeps everything that must
+//! outlive the kubelet on disk and in shims, where a restarted kubelet finds it with [`Runtime::list_sandboxes`] and
+//! [`Runtime::list_containers`]. Every operation is idempotent: stopping what has stopped and removing what is gone succeed.
 
 pub mod embedded;
-mod fence;
-mod figures;
-pub mod measured;
+pub mod instrumented;
 mod registry_auth;
+mod seccomp;
+mod stats;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -17,14 +17,14 @@ use bytes::Bytes;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 pub use self::{
-    fence::Seccomp,
-    figures::{
+    registry_auth::RegistryAuth,
+    seccomp::Seccomp,
+    stats::{
         ContainerDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
         Throttling, Traffic, Transfer, Usage,
     },
-    registry_auth::RegistryAuth,
 };
-use crate::{cgroups::pages::Pages, images::Found};
+use crate::{cgroups::huge_pages::Pages, images::Found};
 
 /// Why the runtime could not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
@@ -390,7 +390,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Removes a stopped sandbox and its containers.
     async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
     /// Sandboxes and containers of one pod, by its UID.
-    async fn look_at_pod(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
+    async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
     /// All sandboxes of the node.
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
     /// Makes a container and returns its identifier.

@@ -1,4 +1,4 @@
-//! Who may ask: whom a certificate or a token names, if the API server lets them.
+//! Authenticates requests by client certificate or token, and delegates their authorization to the API server.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/kubelet-authn-authz/>
 
@@ -55,16 +55,16 @@ enum Credential {
 pub type Refusal = (StatusCode, String);
 
 /// Who asks, a verb, subresources of the node of which one is enough.
-type Question = (Credential, &'static str, &'static [&'static str]);
+type AccessRequest = (Credential, &'static str, &'static [&'static str]);
 
 /// What was answered, and when.
-type Answer = (Instant, Result<(), Refusal>);
+type CachedDecision = (Instant, Result<(), Refusal>);
 
 /// Asks the API server, and remembers for a little while.
 pub struct Authorizer {
     client: Client,
     node: String,
-    known: Mutex<HashMap<Question, Answer>>,
+    known: Mutex<HashMap<AccessRequest, CachedDecision>>,
 }
 
 /// Verb of a request.
@@ -124,7 +124,7 @@ impl Authorizer {
         let answer = match self.ask(&key).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::warn!(%error, "cannot ask who may see this node's figures");
+                tracing::warn!(%error, "cannot authorize a request with the API server");
                 return Err((StatusCode::INTERNAL_SERVER_ERROR, "Authorization error".to_owned()));
             }
         };
@@ -152,7 +152,7 @@ impl Authorizer {
         }
     }
 
-    async fn ask(&self, (credential, verb, subresources): &Question) -> Result<Result<(), Refusal>, Error> {
+    async fn ask(&self, (credential, verb, subresources): &AccessRequest) -> Result<Result<(), Refusal>, Error> {
         let Some(user) = self.user(credential).await? else { return Ok(Err(unknown())) };
         for subresource in *subresources {
             let review = json!({

@@ -1,4 +1,4 @@
-//! One connection: it speaks HTTP until it is closed, taken over by a session, or without a request for too long.
+//! Serves HTTP on one connection until it is closed, upgraded to a session, or idle for too long.
 
 use std::{
     convert::Infallible,
@@ -40,16 +40,16 @@ pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
 }
 
 /// A request that is under way, until the last of its answer has gone out.
-struct UnderWay(watch::Sender<usize>);
+struct InFlight(watch::Sender<usize>);
 
-impl UnderWay {
+impl InFlight {
     fn begin(count: &watch::Sender<usize>) -> Self {
         count.send_modify(|count| *count += 1);
         Self(count.clone())
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -58,7 +58,7 @@ impl Drop for UnderWay {
 /// The body of an answer, and what its request counts for.
 struct Counted {
     body: Body,
-    _under_way: UnderWay,
+    _under_way: InFlight,
 }
 
 impl hyper::body::Body for Counted {
@@ -86,7 +86,7 @@ where
 {
     let count = watch::Sender::new(0);
     let service = service_fn(|request| {
-        let (under_way, answer) = (UnderWay::begin(&count), answer(request));
+        let (under_way, answer) = (InFlight::begin(&count), answer(request));
         async move { Ok::<_, Infallible>(answer.await.map(|body| Counted { body, _under_way: under_way })) }
     });
     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());

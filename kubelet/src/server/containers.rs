@@ -1,4 +1,4 @@
-//! Which container of a pod is meant by its name. Pure: the pod, what the runtime has.
+//! Resolves a container name to one of the pod's containers in the runtime. Pure.
 
 use std::path::Path;
 
@@ -6,8 +6,9 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use crate::{
     pods::{
-        config, model,
-        recall::{SCHEME, last_seen},
+        config,
+        lost_containers::{SCHEME, last_seen},
+        model,
     },
     runtime::{Container, ContainerState},
 };

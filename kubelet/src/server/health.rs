@@ -1,4 +1,4 @@
-//! Whether the kubelet is well: it is as long as it answers.
+//! The kubelet's health endpoints. The kubelet is healthy as long as it responds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

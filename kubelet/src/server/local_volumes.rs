@@ -1,4 +1,4 @@
-//! `/localVolumes/NAME`: folders of this node for claims. POST makes one and says where, DELETE takes it away.
+//! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its path, DELETE removes it.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use crate::{Options, volumes::local};
 /// Answers for the folder of that volume.
 pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<Body> {
     if let Some(reason) = names::dns_subdomain(name).first() {
-        return text(StatusCode::BAD_REQUEST, format!("{name:?} is no volume's name: {reason}"));
+        return text(StatusCode::BAD_REQUEST, format!("{name:?} is not a valid volume name: {reason}"));
     }
     let (root, volume, is_deleted) = (options.root.clone(), name.to_owned(), *method == Method::DELETE);
     let work = move || {

@@ -1,7 +1,8 @@
-//! `/logs/?query=NAME`: what services of the node have logged, asked by name.
+//! `/logs/?query=NAME`: the logs of the node's services, by name.
 //!
-//! In: parameters of a request. Out: what journald has of the services, or else their files in the node's log folder, one
-//! after the other. Only where `enableSystemLogQuery` is set: whoever may ask reads the logs of the whole node.
+//! Returns the services' journald entries, or else their files in the node's log directory, concatenated. Requires
+//! `enableSystemLogQuery`, because an authorized caller can read the logs of the whole node.
+//!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/system-logs/#log-query>
 
 use std::{path::Path, process::Stdio, time::Duration};

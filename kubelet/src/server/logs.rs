@@ -1,4 +1,4 @@
-//! Container logs: CRI's format in, what the container wrote out.
+//! Serves container logs: converts the CRI log format back to the container's output.
 
 mod reader;
 mod tail;
@@ -24,7 +24,7 @@ const PIECES_MAX: usize = 8;
 
 /// What of a log is wanted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct LogOptions {
     follow: bool,
     timestamps: bool,
     tail: Option<usize>,
@@ -32,7 +32,7 @@ struct Wanted {
     limit: Option<u64>,
 }
 
-impl Wanted {
+impl LogOptions {
     fn parse(query: &Query, now: Timestamp) -> Result<Self, String> {
         let number = |name: &str| match query.get(name) {
             None | Some("") => Ok(None),
@@ -56,14 +56,14 @@ impl Wanted {
 
 /// Turns entries into what is shown.
 struct Printer {
-    wanted: Wanted,
+    wanted: LogOptions,
     /// Whether the next entry begins a line.
     line_start: bool,
     left: u64,
 }
 
 impl Printer {
-    fn new(wanted: Wanted) -> Self {
+    fn new(wanted: LogOptions) -> Self {
         let left = wanted.limit.unwrap_or(u64::MAX);
         Self { wanted, line_start: true, left }
     }
@@ -101,7 +101,7 @@ impl Printer {
 
 /// Answers with the log of a container.
 pub fn answer(runtime: &Arc<dyn Runtime>, container: Container, query: &Query) -> Response<Body> {
-    let wanted = match Wanted::parse(query, Timestamp::now()) {
+    let wanted = match LogOptions::parse(query, Timestamp::now()) {
         Ok(wanted) => wanted,
         Err(message) => return text(StatusCode::BAD_REQUEST, message),
     };
@@ -114,7 +114,7 @@ pub fn answer(runtime: &Arc<dyn Runtime>, container: Container, query: &Query) -
     response
 }
 
-async fn send(runtime: Arc<dyn Runtime>, container: Container, wanted: Wanted, sender: mpsc::Sender<io::Result<Bytes>>) {
+async fn send(runtime: Arc<dyn Runtime>, container: Container, wanted: LogOptions, sender: mpsc::Sender<io::Result<Bytes>>) {
     let mut log = match Reader::open(container.log_path.clone(), wanted.tail, wanted.follow).await {
         Ok(log) => log,
         Err(error) => {
@@ -165,7 +165,7 @@ pub fn last_lines(path: &Path, lines: usize, bytes: usize) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let end = tail::end_of(&mut std::fs::File::open(path)?)?;
         let offset = usize::try_from(tail::offset(&mut io::Cursor::new(&end), end.len() as u64, lines)?).unwrap_or(0);
-        let (mut printer, mut out) = (Printer::new(Wanted::default()), Vec::new());
+        let (mut printer, mut out) = (Printer::new(LogOptions::default()), Vec::new());
         end[offset..].split(|byte| *byte == b'\n').for_each(|entry| printer.entry(entry, &mut out));
         Ok(out)
     };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     fn show_of(log: &str, query: &Query) -> String {
-        let wanted = Wanted::parse(query, "2026-01-01T00:00:04Z".parse().unwrap()).unwrap();
+        let wanted = LogOptions::parse(query, "2026-01-01T00:00:04Z".parse().unwrap()).unwrap();
         let offset = wanted.tail.map_or(0, |lines| tail::offset(&mut io::Cursor::new(log), log.len() as u64, lines).unwrap());
         let (mut printer, mut out) = (Printer::new(wanted), Vec::new());
         log.as_bytes()[usize::try_from(offset).unwrap()..]
@@ -210,6 +210,6 @@ mod tests {
         let unfinished = format!("{LOG}2026-01-01T00:00:04.000000000Z stdout P four\n");
         assert_eq!(show_of(&unfinished, &query(&[("tailLines", "1")])), "four");
         assert_eq!(show_of(&unfinished, &query(&[("tailLines", "2")])), "three\nfour");
-        assert!(Wanted::parse(&query(&[("tailLines", "x")]), Timestamp::UNIX_EPOCH).is_err());
+        assert!(LogOptions::parse(&query(&[("tailLines", "x")]), Timestamp::UNIX_EPOCH).is_err());
     }
 }

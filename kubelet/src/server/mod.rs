@@ -1,17 +1,17 @@
-//! The kubelet's API on :10250: logs, commands, forwarded ports, figures, health.
+//! The kubelet's API on port 10250: logs, exec, port forwarding, stats and health.
 //!
-//! In: requests of API servers and of others, with a client certificate of the cluster or a token, whom the API
-//! server lets ([`auth`]). Out: logs of containers and of the node, the streams of sessions ([`streams`]), figures of pods
-//! and node ([`figures`]). Who is not known or may not is refused before anything is looked at.
+//! API servers and other clients authenticate with a client certificate of the cluster or a token, and the API server authorizes
+//! them ([`auth`]). The API serves container and node logs, streaming sessions ([`streams`]), and pod and node stats ([`stats`]).
+//! Unauthenticated and unauthorized requests are rejected before any lookup.
 
 mod auth;
 mod connection;
 mod containers;
-mod figures;
 mod health;
 mod local_volumes;
 mod log_query;
 mod logs;
+mod stats;
 mod streams;
 mod system_logs;
 mod tls;
@@ -72,7 +72,7 @@ struct Shared {
     /// Room for those who show no certificate of an API server.
     strangers: Semaphore,
     /// How fast CPU time is used.
-    rates: Mutex<figures::Rates>,
+    rates: Mutex<stats::Rates>,
     /// What is counted and timed.
     counted: Registry,
     /// What is counted of probes.
@@ -126,7 +126,7 @@ impl Server {
     pub async fn serve(self, cancel: CancellationToken) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
-            Err(error) => return tracing::error!(%error, "the kubelet's API cannot be served"),
+            Err(error) => return tracing::error!(%error, "cannot serve the kubelet's API"),
         };
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
@@ -158,10 +158,10 @@ async fn connect(
     connection::prepare(&stream).map_err(|error| error.to_string())?;
     let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
     drop(handshake);
-    let stream = shaken.map_err(|_| "no handshake in time")?.map_err(|error| error.to_string())?;
+    let stream = shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let subject = tls::subject(stream.get_ref().1);
     let has_room = subject.as_ref().is_some_and(auth::Subject::has_room);
-    let _room = if has_room { None } else { Some(shared.strangers.try_acquire().map_err(|_| "too many strangers are here")?) };
+    let _room = if has_room { None } else { Some(shared.strangers.try_acquire().map_err(|_| "too many untrusted connections")?) };
     let answer = |request: Request<Incoming>| {
         let (shared, subject) = (Arc::clone(&shared), subject.clone());
         async move {
@@ -249,15 +249,15 @@ impl Shared {
             }
             (&Method::GET, ["logs", ..]) => self.system_logs(&path, &query).await,
             (&Method::GET, ["statusz" | "flagz"]) => self.about(&request),
-            (&Method::GET, ["configz"]) => json(&figures::configuration(&self.options)),
-            (&Method::GET, ["stats", "summary"]) => json(&figures::summary(&self.options, &self.pods, &self.rates).await),
-            (&Method::GET, ["metrics", "resource"]) => figures::text(&figures::resource(&self.options, &self.pods).await),
-            (&Method::GET, ["metrics", "cadvisor"]) => figures::text(&figures::cadvisor(&self.options, &self.pods).await),
-            (&Method::GET, ["metrics", "slis"]) => figures::text(&health::slis()),
-            (&Method::GET, ["metrics", "probes"]) => figures::text(&kontiki_metrics::text(&self.probes).unwrap_or_default()),
+            (&Method::GET, ["configz"]) => json(&stats::configuration(&self.options)),
+            (&Method::GET, ["stats", "summary"]) => json(&stats::summary(&self.options, &self.pods, &self.rates).await),
+            (&Method::GET, ["metrics", "resource"]) => stats::text(&stats::resource(&self.options, &self.pods).await),
+            (&Method::GET, ["metrics", "cadvisor"]) => stats::text(&stats::cadvisor(&self.options, &self.pods).await),
+            (&Method::GET, ["metrics", "slis"]) => stats::text(&health::slis()),
+            (&Method::GET, ["metrics", "probes"]) => stats::text(&kontiki_metrics::text(&self.probes).unwrap_or_default()),
             (&Method::GET, ["metrics"]) => {
                 let counted = kontiki_metrics::text(&self.counted).unwrap_or_default();
-                figures::text(&(figures::kubelet(&self.options, &self.pods).await + &counted))
+                stats::text(&(stats::kubelet(&self.options, &self.pods).await + &counted))
             }
             _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
@@ -304,14 +304,14 @@ impl Shared {
         if command.is_empty() {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
         }
-        let wanted = streams::Wanted::of(query);
+        let wanted = streams::StreamOptions::of(query);
         let (runtime, asked) = (Arc::clone(&self.runtime), ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty });
         let begin = async move { runtime.exec(&container.id, asked).await };
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }
 
     fn attach(&self, container: Container, query: &Query, request: Request<Incoming>) -> Response<Body> {
-        let wanted = streams::Wanted::of(query);
+        let wanted = streams::StreamOptions::of(query);
         let runtime = Arc::clone(&self.runtime);
         let begin = async move { runtime.attach(&container.id, wanted.stdin).await };
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))

@@ -1,7 +1,7 @@
-//! `/logs/`: the files of the node's log folder, and lists of them that lead on.
+//! `/logs/`: serves the files in the node's log directory, and directory listings with links.
 //!
-//! In: a path. Out: a file as it is, or a page of links. Nothing outside the folder is shown: a pod that can write there could
-//! otherwise lead the kubelet, by a link, to files that only root may read.
+//! Nothing outside the directory is served. Otherwise a pod that can write there could use a symbolic link to expose files that
+//! only root may read.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! TLS of the kubelet's API, and whom a client's certificate names.
+//! TLS for the kubelet's API, and the subject of a client certificate.
 
 use std::{fmt, sync::Arc};
 

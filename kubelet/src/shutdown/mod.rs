@@ -1,8 +1,9 @@
-//! Graceful node shutdown: pods end in order before the machine does.
+//! Graceful node shutdown: terminates pods in order before the machine stops.
 //!
-//! In: the word that the machine goes down (SIGPWR to the agent, which `kontiki node stop` sends). Out: a node that says
-//! so and takes no pod any more; pods that end by priority ([`plan`], pure), with time to do so, as Failed. A kubelet
-//! that only ends itself (SIGTERM) ends no pod.
+//! It is triggered by SIGPWR to the agent, which `kontiki node stop` sends. The node reports that it is shutting down and admits
+//! no more pods. Pods are terminated by priority ([`plan`], pure), each with a grace period, and become Failed. A kubelet that
+//! only exits (SIGTERM) terminates no pod.
+//!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#graceful-node-shutdown>
 
 mod plan;
@@ -38,10 +39,10 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
     let (kind, reason) = (EventType::Normal, "Shutdown");
     recorder.event(&node::reference(&options.node_name), kind, reason, "Shutdown manager detected shutdown event");
     if tokio::time::timeout(TELL_DEADLINE, pods.synced()).await.is_err() {
-        tracing::warn!("no API server says which pods there are; they end with the machine");
+        tracing::warn!("cannot list pods from an API server; shutting down without terminating them gracefully");
     }
     for group in groups(periods, &pods.active()) {
-        tracing::info!(pods = group.pods.len(), grace = ?group.grace, "pods end because the machine goes down");
+        tracing::info!(pods = group.pods.len(), grace = ?group.grace, "terminating pods for node shutdown");
         for (pod, grace) in &group.pods {
             let ended = Ended {
                 reason: "Terminated".to_owned(),
@@ -58,7 +59,7 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
             }
         };
         if tokio::time::timeout(group.grace + TELL_DEADLINE, over).await.is_err() {
-            tracing::warn!("pods have not ended in their time; the machine goes down nevertheless");
+            tracing::warn!("pods did not terminate within their grace period; continuing the shutdown");
         }
     }
     health.until_told(TELL_DEADLINE).await;

@@ -1,4 +1,4 @@
-//! Which pods end when, and how long each may take. Pure.
+//! The order in which pods are terminated at shutdown, and their grace periods. Pure.
 
 use std::{sync::Arc, time::Duration};
 

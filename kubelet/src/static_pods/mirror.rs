@@ -1,7 +1,7 @@
-//! Mirror pods: what the API shows of static pods.
+//! Mirror pods: the API objects that represent static pods.
 //!
-//! In: the static pods, the API's pods of this node. Out: mirrors made and deleted ([`plan`], pure) until each static pod
-//! has the one that is of it, and nothing else is shown.
+//! Compares the static pods with this node's pods in the API, and creates and deletes mirror pods ([`plan`], pure) until each
+//! static pod has a matching one and no others remain.
 
 use std::{sync::Arc, time::Duration};
 
@@ -60,7 +60,7 @@ pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
             let is_there = |uid: &str| sandboxes.iter().any(|sandbox| sandbox.pod_uid == uid);
             for step in plan(&statics, &api, is_there) {
                 if let Err(error) = act(options, &step).await {
-                    tracing::warn!(?error, "cannot show a static pod as it is; it is tried again");
+                    tracing::warn!(?error, "cannot sync a mirror pod; retrying");
                 }
             }
             tokio::select! {

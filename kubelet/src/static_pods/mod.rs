@@ -1,8 +1,8 @@
-//! Static pods: from files on the node, whatever the API says; the API shows them as mirrors.
+//! Static pods: defined by manifest files in a directory on the node, independently of the API.
 //!
-//! In: the files of a folder. Out: pods that the kubelet runs like those of the API ([`crate::pods::Pods`] has both), and
-//! for each a mirror pod, owned by the node ([`mirror`]). A file that changes is another pod: its UID is the hash of
-//! what it says.
+//! The kubelet runs them like pods from the API ([`crate::pods::Pods`] lists both) and creates for each a mirror pod owned by the
+//! node ([`mirror`]). A changed file is a different pod, because the UID is a hash of its contents.
+//!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/static-pod/>
 
 pub mod mirror;
@@ -83,7 +83,7 @@ pub fn start(
                 Err(error) if error.kind() == io::ErrorKind::NotFound => (Files::new(), BTreeSet::new()),
                 Err(error) => {
                     // What runs goes on.
-                    tracing::warn!(folder = %folder.display(), %error, "cannot look for static pods");
+                    tracing::warn!(directory = %folder.display(), %error, "cannot read the static pod directory");
                     continue;
                 }
             };
@@ -172,7 +172,7 @@ fn pods(paths: &Since, node_name: &str) -> Vec<Arc<Pod>> {
                     pods.push(Arc::new(pod));
                 }
             }
-            Err(error) => tracing::warn!(path = %path.display(), error, "a file is no static pod"),
+            Err(error) => tracing::warn!(path = %path.display(), error, "invalid static pod manifest"),
         }
     }
     pods

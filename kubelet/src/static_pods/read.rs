@@ -1,4 +1,5 @@
-//! A static pod from its file. Pure.
+//! Parses and validates a static pod manifest. Pure.
+//!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/static-pod/>
 
 use std::{iter, path::Path};
@@ -18,7 +19,7 @@ pub fn read(text: &str, path: &Path, node_name: &str, seen: Timestamp) -> Result
         return Err(format!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]));
     }
     // From here on every field has its type.
-    let resource = registry::of(&PODS).ok_or("pods are not known")?;
+    let resource = registry::of(&PODS).ok_or("the Pod resource is not registered")?;
     resource.clean(&mut pod).map_err(|status| format!("couldn't parse as pod({})", status.message))?;
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     if name.is_empty() {

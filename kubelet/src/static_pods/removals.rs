@@ -1,6 +1,4 @@
-//! Files that somebody took out of a folder, though others of their names may be there by now.
-//!
-//! In: what the kernel notes of the folder. Out: their names.
+//! Uses the kernel's notifications to report the names of files removed from a directory, even if they have since been recreated.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Files that change together.
+//! Atomic writer: updates all files of a volume in one step.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,4 @@
-//! Volumes that outlive pods: a claim leads to a PersistentVolume, and that to a path of the node, to a server
-//! or to a storage driver.
+//! Resolves a PersistentVolumeClaim to its PersistentVolume, and that to a path on the node, an NFS server or a CSI driver.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
@@ -7,7 +6,7 @@ use kontiki_client::Client;
 
 use super::nfs::Export;
 use crate::{
-    csi::{Growth, Wanted, growth},
+    csi::{Growth, VolumeSpec, growth},
     pods::model,
 };
 
@@ -20,7 +19,7 @@ pub enum Place {
     /// It lies on the node itself.
     Node(NodeVolume),
     /// A driver brings it.
-    Driver(Box<Wanted>),
+    Driver(Box<VolumeSpec>),
     /// A server shares it.
     Server(Export),
 }
@@ -109,14 +108,14 @@ pub async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_r
         return Err(misuse);
     }
     let growth = growth(&found, &volume, is_read);
-    match Wanted::persistent(&volume, is_read) {
-        Some(wanted) => Ok(Place::Driver(Box::new(Wanted { growth, ..wanted }))),
+    match VolumeSpec::persistent(&volume, is_read) {
+        Some(wanted) => Ok(Place::Driver(Box::new(VolumeSpec { growth, ..wanted }))),
         None => place(&volume, growth, is_read),
     }
 }
 
 fn place(volume: &PersistentVolume, growth: Option<Growth>, is_read: bool) -> Result<Place, String> {
-    let spec = volume.spec.as_ref().ok_or("the volume says nothing of itself")?;
+    let spec = volume.spec.as_ref().ok_or("the PersistentVolume has no spec")?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     let name = volume.metadata.name.clone().unwrap_or_default();
     let read_only = is_read || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");

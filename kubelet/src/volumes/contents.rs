@@ -1,4 +1,4 @@
-//! What is in the volumes that come from the API: ConfigMap, Secret, downward API, projected, tokens.
+//! The contents of volumes that come from the API: ConfigMap, Secret, downward API, projected and tokens.
 
 use std::collections::BTreeMap;
 
@@ -152,7 +152,7 @@ async fn projection(
         return if source.optional == Some(true) {
             Ok(Entries::from([(source.path.clone(), Entry { contents: Vec::new(), mode: mode(None, default), owner: None })]))
         } else {
-            Err("no ClusterTrustBundle fits the projection".to_owned())
+            Err("no ClusterTrustBundle matches the projection".to_owned())
         };
     }
     Err("this kind of projection is not supported on this node".to_owned())

@@ -1,4 +1,4 @@
-//! Volumes on devices of the node: they get a file system when they have none, and are mounted for each pod that uses them.
+//! Local volumes on block devices: formatted if they have no file system, and mounted for each pod that uses them.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/#local>
 

@@ -1,4 +1,5 @@
-//! Paths of the node itself as volumes.
+//! `hostPath` volumes.
+//!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/#hostpath-volume-types>
 
 use std::{fs, os::unix::fs::FileTypeExt, path::PathBuf};

@@ -1,6 +1,6 @@
-//! Folders of this node that claims keep: made and deleted for whoever provisions volumes, over the kubelet's API.
+//! Directories on this node that back PVCs. The volume provisioner creates and deletes them through the kubelet's API.
 //!
-//! Invariant: a folder that is deleted is gone at once for everybody who looks; its files follow.
+//! Invariant: a deleted directory disappears from its path immediately; its files are removed afterwards.
 
 use std::{
     fs, io,
@@ -39,7 +39,7 @@ pub fn forget(root: &Path, name: &str) -> io::Result<()> {
 pub fn sweep_aside(root: PathBuf) {
     tokio::task::spawn_blocking(move || {
         if let Err(error) = sweep(&root) {
-            tracing::warn!(%error, "files of deleted volumes stay until the next start, or until another volume is deleted");
+            tracing::warn!(%error, "cannot remove the files of deleted volumes; retrying at the next start or volume deletion");
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Folders in memory: what is in them is never written to a disk.
+//! Memory-backed directories (tmpfs and hugetlbfs), whose contents are never written to disk.
 
 use std::{
     fs, io,

@@ -1,19 +1,19 @@
-//! Volumes: folders of the node that containers see.
+//! Pod volumes: directories on the node that are mounted into containers.
 //!
-//! In: a pod's volumes, and the ConfigMaps, Secrets, tokens and claims that they name. Out: a folder for each, kept up
-//! to date; those of storage drivers come from [`crate::csi`]. Files of an API object change together: a new folder is written
-//! beside the old one and a link (`..data`) is turned in one step, as Kubernetes does it.
-//! Invariant: containers write what they like into their volumes while the kubelet works there as root. It follows no link of
-//! theirs and waits for no end that they can put off: [`crate::walk`], [`sub_path`].
+//! Prepares a directory for each volume from the ConfigMaps, Secrets, tokens and PVCs that it references, and keeps it up to
+//! date. CSI volumes come from [`crate::csi`]. The files of an API object change atomically, as in Kubernetes: a new directory is
+//! written next to the old one and the `..data` link is swapped.
+//! Invariant: containers can write anything to their volumes while the kubelet works there as root. The kubelet never follows
+//! their symbolic links and never waits for something that they can prolong indefinitely: [`crate::walk`], [`sub_path`].
 
 mod atomic;
 mod claims;
 mod contents;
 mod device;
-mod fault;
-mod filled;
+mod error;
 mod host_path;
 pub mod local;
+mod managed_dir;
 mod memory;
 mod nfs;
 mod node;
@@ -43,11 +43,11 @@ use self::{
     nfs::Export,
 };
 pub use self::{
-    fault::{Fault, Step},
+    error::{Fault, Step},
     tokens::{Token, Tokens, token},
 };
 use crate::{
-    csi::{self, Csi, Gauge, Wanted},
+    csi::{self, Csi, Gauge, VolumeSpec},
     metrics,
     pods::{config, environment::Sources, model},
     walk,
@@ -98,11 +98,11 @@ pub fn claim_folders(pod: &Pod, folders: &Folders, csi: &Arc<Csi>) -> Vec<ClaimF
 }
 
 /// Reason and message of an event that tells why a volume is not as it should be.
-pub type Told = (&'static str, String);
+pub type VolumeEvent = (&'static str, String);
 
 /// Makes or refreshes all volumes of a pod below `folder`, and says why some are not as they should be. None keeps the others
 /// from it.
-pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (Folders, Vec<Told>) {
+pub async fn prepare(access: &Access<'_>, pod: &Pod, folder: &Path, sources: &Sources) -> (Folders, Vec<VolumeEvent>) {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
         let began = Instant::now();
@@ -178,7 +178,7 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
     if let Some(host) = &volume.host_path {
         return Ok(host_path(&host.path, host.type_.as_deref().unwrap_or_default())?);
     }
-    if let Some(wanted) = Wanted::inline(pod, volume) {
+    if let Some(wanted) = VolumeSpec::inline(pod, volume) {
         return access.csi.mount(access, pod, &wanted, folder).await;
     }
     if let Some(export) = Export::inline(volume) {
@@ -215,15 +215,20 @@ async fn one(access: &Access<'_>, pod: &Pod, volume: &Volume, folder: &Path, sou
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
             // What a container saw before is good enough for the next one.
-            tracing::debug!(pod = model::describe(pod), volume = volume.name, error, "a volume keeps its old contents");
+            tracing::debug!(
+                pod = model::describe(pod),
+                volume = volume.name,
+                error,
+                "cannot refresh a volume; keeping its old contents"
+            );
             return Ok(path);
         }
         files => files?,
     };
     let is_secret = matches!(kind, "secret" | "projected");
-    let inner = filled::inner(pod, &volume.name);
-    let target = filled::Folder { path: path.clone(), is_secret, group: ownership::group(pod), inner };
-    let written = tokio::task::spawn_blocking(move || filled::fill(&target, &files)).await;
+    let inner = managed_dir::inner(pod, &volume.name);
+    let target = managed_dir::Folder { path: path.clone(), is_secret, group: ownership::group(pod), inner };
+    let written = tokio::task::spawn_blocking(move || managed_dir::fill(&target, &files)).await;
     written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     Ok(path)
 }
@@ -248,7 +253,7 @@ fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
     let mut wanted = pages.into_keys().filter(|size| own.is_none_or(|own| own == *size));
     match (wanted.next(), wanted.next()) {
         (Some(size), None) => Ok(Some(size)),
-        _ => Err(format!("a pod with the medium {medium} must ask for huge pages of one size, and of that")),
+        _ => Err(format!("a pod with the medium {medium} must request huge pages of exactly one matching size")),
     }
 }
 

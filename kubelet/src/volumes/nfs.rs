@@ -1,6 +1,7 @@
-//! Volumes of NFS servers: mounted for each pod that uses them by the node's `mount`, which knows how to speak to a server.
+//! NFS volumes, mounted for each pod that uses them with the node's `mount` command, which handles the protocol.
 //!
-//! Invariant: nothing here looks into a volume. A server that has fallen silent holds up whoever does.
+//! Invariant: this module never accesses a volume's contents, because an unresponsive server would block it.
+//!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/#nfs>
 
 use std::{

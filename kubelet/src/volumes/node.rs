@@ -1,7 +1,7 @@
-//! Claims whose volume lies on the node itself.
+//! PVCs whose volume is located on the node itself.
 //!
-//! Several pods may use a local one. Its files are given to the group of the first of them, before its containers run; so each
-//! pod's folder has a link to those that it uses.
+//! Several pods may use one local volume. Its files get the `fsGroup` of the first pod, before that pod's containers run, so each
+//! pod's directory has a link to the volumes that it uses.
 
 use std::{
     fs, io,
@@ -15,7 +15,7 @@ use kontiki_client::Client;
 use super::{
     claims::NodeVolume,
     device,
-    fault::{Fault, Step},
+    error::{Fault, Step},
     give,
     host_path::host_path,
     ownership,

@@ -1,6 +1,6 @@
-//! ConfigMaps and Secrets that pods refer to: whoever uses one is woken when it changes.
+//! Watches the ConfigMaps and Secrets that pods reference, and notifies their workers of changes.
 //!
-//! Each object is followed by name, because a node may see no other. What is in it is read when it is needed.
+//! Each object is watched by name, because a node is not authorized to see any others. Its contents are read on demand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

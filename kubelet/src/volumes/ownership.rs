@@ -1,4 +1,4 @@
-//! Files of a volume for the pod's group: `fsGroup`.
+//! Applies the pod's `fsGroup` to the files of a volume.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/security-context/#set-the-security-context-for-a-pod>
 
@@ -66,7 +66,7 @@ fn one(folder: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io
     };
     // Servers that do not trust root refuse it, and so do snapshots within a volume: the pod may be able to use it all the same.
     if let Err(error) = change(&held, group) {
-        tracing::debug!(group, %error, "a file of a volume is not given to the pod's group");
+        tracing::debug!(group, %error, "cannot apply fsGroup to a file of a volume");
     }
     Ok(())
 }

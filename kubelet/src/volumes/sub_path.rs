@@ -1,7 +1,8 @@
-//! A part of a volume: `subPath`.
+//! `subPath` mounts.
 //!
-//! Invariant: a container sees what was found within the volume, whatever links are in there and whoever turns them meanwhile.
-//! So what was found is held by its descriptor, and shown at a place that no container reaches; the runtime gets that place.
+//! Invariant: a container gets a path inside the volume, whatever symbolic links the volume contains and however they change
+//! concurrently. The resolved path is held by file descriptor and bind-mounted at a location that no container can reach, and the
+//! runtime receives that location.
 
 use std::{
     fs::{self, File},
@@ -33,8 +34,8 @@ pub fn show(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
     }
     open(volume, wanted).and_then(|found| bind(&found, at)).map_err(|error| {
         // The pod's owner is not to learn from it what the node has.
-        tracing::debug!(volume = %volume.display(), part, %error, "a part of a volume cannot be shown");
-        format!("failed to prepare subPath {part:?}: it cannot be made, or leads out of the volume")
+        tracing::debug!(volume = %volume.display(), sub_path = part, %error, "cannot mount a subPath");
+        format!("failed to prepare subPath {part:?}: it cannot be created, or resolves outside the volume")
     })
 }
 

@@ -1,4 +1,4 @@
-//! Tokens of pods' service accounts, and when they are renewed.
+//! Requests, caches and renews pods' ServiceAccount tokens.
 
 use std::{
     collections::HashMap,
@@ -27,7 +27,7 @@ pub struct Token {
     pub expires: String,
 }
 
-struct Kept {
+struct CachedToken {
     token: Token,
     renewed_at: Instant,
     ends_at: Instant,
@@ -35,7 +35,7 @@ struct Kept {
 
 /// Tokens of the pods here, by what they are for, until they end.
 #[derive(Default)]
-pub struct Tokens(Mutex<HashMap<String, Kept>>);
+pub struct Tokens(Mutex<HashMap<String, CachedToken>>);
 
 impl Tokens {
     /// One that need not be renewed yet.
@@ -53,7 +53,7 @@ impl Tokens {
         let mut tokens = self.0.lock();
         tokens.retain(|_, kept| kept.ends_at > now);
         // As Kubernetes renews: after four fifths of the time.
-        tokens.insert(key, Kept { token, renewed_at: now + (life * 4 / 5).min(USED_MAX), ends_at: now + life });
+        tokens.insert(key, CachedToken { token, renewed_at: now + (life * 4 / 5).min(USED_MAX), ends_at: now + life });
     }
 }
 
@@ -73,7 +73,7 @@ pub async fn token(access: &Access<'_>, pod: &Pod, audience: &str, seconds: Opti
         }
         Err(error) => {
             let known = access.tokens.valid(&key, Instant::now()).ok_or_else(|| format!("failed to fetch token: {error}"))?;
-            tracing::warn!(pod = model::describe(pod), error, "the pod's token cannot be renewed yet, and is still good");
+            tracing::warn!(pod = model::describe(pod), error, "cannot renew the pod's token yet; the current one is still valid");
             Ok(known)
         }
     }
@@ -92,7 +92,7 @@ async fn request(access: &Access<'_>, pod: &Pod, audiences: &[&str], seconds: i6
     });
     let made: Result<Value, _> =
         access.client.create_subresource(SERVICE_ACCOUNTS, model::namespace(pod), account, "token", &request).await;
-    read(&made.map_err(|error| error.to_string())?, seconds).ok_or_else(|| "the answer has none".to_owned())
+    read(&made.map_err(|error| error.to_string())?, seconds).ok_or_else(|| "the response contains no token".to_owned())
 }
 
 /// The token in an answer, and how long it is good: the cluster may give less time than was asked for.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{
     super::{
         ImageRecord, ImageStore,
-        arrival::Arrival,
+        ingest::Ingest,
         testing::{Tar, archive, digest},
     },
     *,
@@ -34,9 +34,9 @@ impl Cluster {
 }
 
 fn add(store: &Arc<ImageStore>, id: &str, layers: &[&[u8]]) -> io::Result<Arc<ImageRecord>> {
-    let arrival = Arrival::new(store, layers.iter().map(|layer| digest(layer)).collect());
-    layers.iter().try_for_each(|layer| arrival.unpack_stream(&digest(layer), *layer))?;
-    arrival.finish(ImageRecord { id: id.to_owned(), ..ImageRecord::default() })
+    let ingest = Ingest::new(store, layers.iter().map(|layer| digest(layer)).collect());
+    layers.iter().try_for_each(|layer| ingest.unpack_stream(&digest(layer), *layer))?;
+    ingest.finish(ImageRecord { id: id.to_owned(), ..ImageRecord::default() })
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_layer_is_stored_once_and_freed_with_its_last_image() {
     assert_eq!(cluster.layers("shared"), 1, "a stopped node keeps its layers");
     let b = cluster.node("b");
     assert!(b.layer(&digest(&base)).join("base").is_file());
-    let pull = Arrival::new(&a, vec![digest(&base)]);
+    let pull = Ingest::new(&a, vec![digest(&base)]);
     b.remove("two").unwrap();
     assert!(pull.has(&digest(&base)), "another node's pull keeps it");
     drop(pull);
@@ -64,10 +64,10 @@ fn a_layer_is_stored_once_and_freed_with_its_last_image() {
 fn concurrent_pulls_unpack_a_layer_once() {
     let cluster = Cluster::new();
     let (layer, read) = (archive(&[("file", &[7; 1 << 20])]), AtomicUsize::new(0));
-    let pulls = ["a", "b", "c"].map(|node| Arrival::new(&cluster.node(node), vec![digest(&layer)]));
+    let pulls = ["a", "b", "c"].map(|node| Ingest::new(&cluster.node(node), vec![digest(&layer)]));
     std::thread::scope(|scope| {
         for pull in &pulls {
-            let counted = packed::observe(&layer[..], |bytes| _ = read.fetch_add(bytes.len(), Ordering::Relaxed));
+            let counted = compression::observe(&layer[..], |bytes| _ = read.fetch_add(bytes.len(), Ordering::Relaxed));
             scope.spawn(|| pull.unpack_stream(&digest(&layer), counted).unwrap());
         }
     });

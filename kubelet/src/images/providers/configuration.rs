@@ -1,4 +1,5 @@
-//! Which programs there are, for which images, and what they are told: a `CredentialProviderConfig`.
+//! Parses a `CredentialProviderConfig`: the providers, the images that they match, and their inputs.
+//!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1/#kubelet-config-k8s-io-v1-CredentialProviderConfig>
 
 use serde::Deserialize;
@@ -16,7 +17,7 @@ const VERSIONS: [&str; 3] = [
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// It is no such file at all.
-    #[error("this is no CredentialProviderConfig that is understood here")]
+    #[error("cannot parse the CredentialProviderConfig")]
     Format(#[from] serde_norway::Error),
     /// Values make no sense.
     #[error("{}", .0.join("; "))]
@@ -96,7 +97,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
     let file: File = serde_norway::from_str(text)?;
     let mut mistakes: Vec<String> = file.providers.iter().flat_map(mistakes).collect();
     if file.providers.is_empty() {
-        mistakes.push("providers: at least one is needed".to_owned());
+        mistakes.push("providers: at least one is required".to_owned());
     }
     if mistakes.is_empty() { Ok(file.providers) } else { Err(Error::Values(mistakes)) }
 }
@@ -105,16 +106,16 @@ fn mistakes(provider: &Provider) -> Vec<String> {
     let mut mistakes = Vec::new();
     let Provider { name, api_version, match_images, default_cache_duration, token_attributes, .. } = provider;
     if name.is_empty() || name.contains(['/', ' ']) || name == "." || name == ".." {
-        mistakes.push(format!("providers.name {name:?}: must be the name of a program"));
+        mistakes.push(format!("providers.name {name:?}: must be the file name of an executable"));
     }
     if !VERSIONS.contains(&api_version.as_str()) {
         mistakes.push(format!("providers.apiVersion {api_version:?}: must be one of {}", VERSIONS.join(", ")));
     }
     if match_images.is_empty() {
-        mistakes.push(format!("providers.matchImages: {name} is for no image"));
+        mistakes.push(format!("providers.matchImages: {name} needs at least one pattern"));
     }
     if span(default_cache_duration).is_none() {
-        mistakes.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: no duration such as 12h"));
+        mistakes.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such as 12h"));
     }
     let Some(attributes) = token_attributes else { return mistakes };
     let mut wrong = |what: &str| mistakes.push(format!("providers.tokenAttributes of {name}: {what}"));
@@ -122,7 +123,7 @@ fn mistakes(provider: &Provider) -> Vec<String> {
         wrong(&format!("only supported for {} API version", VERSIONS[0]));
     }
     if attributes.service_account_token_audience.is_empty() {
-        wrong("serviceAccountTokenAudience must say whom the token is for");
+        wrong("serviceAccountTokenAudience is required");
     }
     let (required, optional) =
         (&attributes.required_service_account_annotation_keys, &attributes.optional_service_account_annotation_keys);
@@ -160,7 +161,7 @@ mod tests {
     fn what_a_program_is_told_of_accounts_makes_sense() {
         assert_eq!(told(|_| {}), Vec::<String>::new());
         for (field, value, expected) in [
-            ("serviceAccountTokenAudience", json!(""), "serviceAccountTokenAudience must say whom the token is for"),
+            ("serviceAccountTokenAudience", json!(""), "serviceAccountTokenAudience is required"),
             (
                 "requireServiceAccount",
                 json!(false),
@@ -174,6 +175,6 @@ mod tests {
         let older = told(|provider| provider["apiVersion"] = json!(VERSIONS[1]));
         assert!(older[0].ends_with("only supported for credentialprovider.kubelet.k8s.io/v1 API version"), "{older:?}");
         let unknown = told(|provider| provider["tokenAttributes"]["cacheType"] = json!("Pod"));
-        assert_eq!(unknown, ["this is no CredentialProviderConfig that is understood here"]);
+        assert_eq!(unknown, ["cannot parse the CredentialProviderConfig"]);
     }
 }

@@ -61,7 +61,7 @@ async fn a_pull_that_fails_leaves_nothing() {
         let node = Node::new("");
         let error = node.pull(&image.serve(|_, reply| reply).await.host, None).await.unwrap_err();
         assert!(error.contains(message) && error.contains(&image.layers[1]), "{error}");
-        let directories = [node.directory.path().join("layers"), node.store.workshop().folder().to_owned()];
+        let directories = [node.directory.path().join("layers"), node.store.staging().folder().to_owned()];
         eventually(|| directories.iter().all(|directory| std::fs::read_dir(directory).unwrap().next().is_none())).await;
     }
 }

@@ -1,4 +1,4 @@
-//! How containers are ended. Pure.
+//! Plans how containers are stopped. Pure.
 
 use std::time::Duration;
 

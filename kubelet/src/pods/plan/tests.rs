@@ -1,4 +1,4 @@
-//! Tables of what to do next.
+//! Table-driven tests of the planned actions.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;
@@ -81,13 +81,13 @@ fn stop(name: &str, seconds: u64) -> Stop {
     Stop { id: format!("{name}0"), container: name.into(), grace: Duration::from_secs(seconds), ..Stop::default() }
 }
 
-fn decide(pod: &Pod, observed: &Observed, memory: &Memory) -> Plan {
+fn decide(pod: &Pod, observed: &Observed, memory: &WorkerState) -> Plan {
     plan(pod, false, observed, memory, at(5))
 }
 
 #[test]
 fn first_a_sandbox_then_containers() {
-    let memory = Memory::default();
+    let memory = WorkerState::default();
     let pod = pod(json!({}));
     assert_eq!(decide(&pod, &Observed::default(), &memory).actions, [Action::RunSandbox { attempt: 0 }]);
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 0)]);
@@ -98,7 +98,7 @@ fn first_a_sandbox_then_containers() {
 fn a_dead_sandbox_is_replaced() {
     let mut observed = with(vec![container("a", 0, ContainerState::Unknown, 0)]);
     observed.sandboxes[0].state = SandboxState::NotReady;
-    let actions = decide(&pod(json!({})), &observed, &Memory::default()).actions;
+    let actions = decide(&pod(json!({})), &observed, &WorkerState::default()).actions;
     assert_eq!(actions, [Action::StopSandbox { id: "s".into() }, Action::RunSandbox { attempt: 1 }]);
 }
 
@@ -113,7 +113,7 @@ fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
         times: 1,
         waiting: Default::default(),
     };
-    let memory = Memory { failures: BTreeMap::from([(String::new(), failure)]), ..Memory::default() };
+    let memory = WorkerState { failures: BTreeMap::from([(String::new(), failure)]), ..WorkerState::default() };
     let pod = pod(json!({}));
     let waiting = decide(&pod, &observed, &memory);
     assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
@@ -123,7 +123,7 @@ fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
 
 #[test]
 fn a_pod_that_has_ended_misses_no_deadline() {
-    let memory = Memory { start_time: Some(at(1)), ..Memory::default() };
+    let memory = WorkerState { start_time: Some(at(1)), ..WorkerState::default() };
     for (phase, wanted) in [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)] {
         let pod = pod(json!({"spec": {"activeDeadlineSeconds": 3}, "status": {"phase": phase}}));
         assert_eq!(deadline(&pod, &memory), wanted, "{phase}");
@@ -137,7 +137,7 @@ fn restart_policies() {
     {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
         let observed = with(vec![container("a", 0, ContainerState::Exited, exit_code)]);
-        let actions = decide(&pod, &observed, &Memory::default()).actions;
+        let actions = decide(&pod, &observed, &WorkerState::default()).actions;
         let wanted = if again { start("a", 1) } else { Action::StopSandbox { id: "s".into() } };
         assert_eq!(actions, [wanted], "{policy} {exit_code}");
     }
@@ -147,7 +147,7 @@ fn restart_policies() {
 fn a_container_that_fails_again_waits_longer() {
     let pod = pod(json!({}));
     let observed = with(vec![container("a", 2, ContainerState::Exited, 1)]);
-    let memory = Memory { restarts: BTreeMap::from([("a".into(), 2)]), ..Memory::default() };
+    let memory = WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
     let plan = decide(&pod, &observed, &memory);
     assert_eq!(plan.actions, []);
     assert_eq!(plan.wake, Some(at(21)), "ended at second 1, 20 s of waiting");
@@ -158,7 +158,7 @@ fn a_container_that_fails_again_waits_longer() {
 #[test]
 fn init_containers_run_one_after_the_other() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "i"}, {"name": "j"}]}}));
-    let memory = Memory::default();
+    let memory = WorkerState::default();
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("i", 0)]);
     let running = with(vec![container("i", 0, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod, &running, &memory).actions, []);
@@ -173,7 +173,7 @@ fn init_containers_run_one_after_the_other() {
 #[test]
 fn a_sidecar_goes_first_and_does_not_hold_up_the_others() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "i", "restartPolicy": "Always"}]}}));
-    let memory = Memory::default();
+    let memory = WorkerState::default();
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("i", 0)]);
     let running = with(vec![container("i", 0, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod, &running, &memory).actions, [start("a", 0)]);
@@ -182,7 +182,7 @@ fn a_sidecar_goes_first_and_does_not_hold_up_the_others() {
 #[test]
 fn who_comes_after_a_sidecar_does_not_wait_for_its_restarts() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]}}));
-    let memory = Memory { restarts: BTreeMap::from([("s".into(), 3)]), ..Memory::default() };
+    let memory = WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
     let tired = container("s", 3, ContainerState::Exited, 1);
     assert_eq!(decide(&pod, &with(vec![tired.clone()]), &memory).actions, [], "nobody has begun after it");
     let done = container("i", 0, ContainerState::Exited, 0);
@@ -195,7 +195,7 @@ fn who_comes_after_a_sidecar_does_not_wait_for_its_restarts() {
 fn a_failed_liveness_probe_stops_the_container() {
     let pod = pod(json!({"spec": {"terminationGracePeriodSeconds": 7}}));
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let memory = Memory { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..Memory::default() };
+    let memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
     let plan = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory);
     let message = "Container a failed liveness probe, will be restarted".to_owned();
     assert_eq!(plan.actions, [Action::Stop(Stop { message, starts_anew: true, ..stop("a", 7) })]);
@@ -208,7 +208,7 @@ fn a_failed_liveness_probe_stops_the_container() {
 #[test]
 fn what_was_ended_to_start_anew_does_so_however_it_ended() {
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let mut memory = Memory { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..Memory::default() };
+    let mut memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
     for (policy, starts_anew) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
         let found = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
@@ -227,7 +227,7 @@ fn what_was_ended_to_start_anew_does_so_however_it_ended() {
         "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
     });
     let pod = self::pod(json!({"spec": {"restartPolicy": "OnFailure"}, "status": {"containerStatuses": [told]}}));
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     memory.note_known(&pod);
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
 }
@@ -239,7 +239,7 @@ fn another_image_is_another_container() {
         let labels = BTreeMap::from([(config::IMAGE.to_owned(), image.to_owned())]);
         Container { labels, ..container("a", 2, state, 1) }
     };
-    let mut memory = Memory { restarts: BTreeMap::from([("a".into(), 5)]), ..Memory::default() };
+    let mut memory = WorkerState { restarts: BTreeMap::from([("a".into(), 5)]), ..WorkerState::default() };
     let running = |image| with(vec![made_of(image, ContainerState::Running)]);
     let message = "Container a definition changed, will be restarted".to_owned();
     let wanted = Stop { id: "a2".into(), message, starts_anew: true, ..stop("a", 30) };
@@ -265,13 +265,13 @@ fn another_image_is_another_container() {
 #[test]
 fn one_that_may_have_started_is_gone_before_the_next_is_made() {
     let made = with(vec![container("a", 0, ContainerState::Created, 0)]);
-    assert_eq!(decide(&pod(json!({})), &made, &Memory::default()).actions, [Action::Remove { id: "a0".into() }]);
+    assert_eq!(decide(&pod(json!({})), &made, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
 }
 
 #[test]
 fn a_deleted_pod_goes_step_by_step() {
     let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 3}}));
-    let memory = Memory::default();
+    let memory = WorkerState::default();
     let mut observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod, &observed, &memory).actions, [Action::Stop(stop("a", 3))]);
     observed.containers[0].state = ContainerState::Exited;
@@ -285,7 +285,7 @@ fn a_deleted_pod_goes_step_by_step() {
 fn a_pod_that_is_deleted_at_once_has_a_second_for_its_hooks() {
     let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0}}));
     let observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod, &observed, &Memory::default()).actions, [Action::Stop(stop("a", 1))]);
+    assert_eq!(decide(&pod, &observed, &WorkerState::default()).actions, [Action::Stop(stop("a", 1))]);
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn sidecars_hear_of_the_end_with_the_others_and_go_last() {
         Action::Stop(Stop { after, ..stop(name, 3) })
     };
     let wanted = [after("s", &["t0", "a0"]), after("t", &["a0"]), after("a", &[]), after("debugger", &[])];
-    assert_eq!(decide(&pod, &with(running.into()), &Memory::default()).actions, wanted);
+    assert_eq!(decide(&pod, &with(running.into()), &WorkerState::default()).actions, wanted);
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn restarts_are_counted_on_after_a_power_cut() {
         "name": "a", "restartCount": 4, "containerID": "kontiki://x", "image": "", "imageID": "", "ready": true,
     }]});
     let pod = pod(json!({"status": status}));
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     memory.count_known(&pod);
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 5)]);
     memory.count_runs(&with(vec![container("a", 5, ContainerState::Running, 0)]));
@@ -339,7 +339,7 @@ fn what_had_run_before_a_power_cut_runs_again_where_it_may() {
         status(name, json!({"terminated": {"exitCode": 0, "reason": "Completed", "containerID": format!("kontiki://{name}")}}))
     };
     let sandbox = [Action::RunSandbox { attempt: 0 }];
-    let memory = Memory::default();
+    let memory = WorkerState::default();
     for (policy, statuses, wanted) in [
         ("Always", json!([done("a"), running("b")]), &sandbox[..]),
         ("OnFailure", json!([done("a"), running("b")]), &sandbox),
@@ -369,7 +369,7 @@ fn a_sidecar_gives_no_second_run_to_a_pod_that_is_to_run_once() {
     let status = json!({"phase": "Pending", "initContainerStatuses": [running("s"), running("i")]});
     for (policy, is_done) in [("Never", true), ("OnFailure", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}));
-        let (observed, memory) = (Observed::default().recall(&pod), Memory::default());
+        let (observed, memory) = (Observed::default().recall(&pod), WorkerState::default());
         assert_eq!(is_over(&pod, &observed, &memory, at(5)), is_done, "{policy}");
         assert_eq!(decide(&pod, &observed, &memory).actions.is_empty(), is_done, "{policy}");
     }
@@ -379,7 +379,7 @@ fn a_sidecar_gives_no_second_run_to_a_pod_that_is_to_run_once() {
 fn only_the_last_two_of_a_name_are_kept() {
     let old = |attempt| container("a", attempt, ContainerState::Exited, 1);
     let observed = with(vec![old(0), old(1), container("a", 2, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod(json!({})), &observed, &Memory::default()).actions, [Action::Remove { id: "a0".into() }]);
+    assert_eq!(decide(&pod(json!({})), &observed, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
 }
 
 #[test]
@@ -390,7 +390,7 @@ fn one_end_lets_all_containers_begin_anew() {
     let exited = |name: &str, attempt, code| container(name, attempt, ContainerState::Exited, code);
     let since = |second: i64, container: Container| Container { started_at: second * 1_000_000_000, ..container };
     let running = |name: &str, attempt| container(name, attempt, ContainerState::Running, 0);
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     let mut decide = |second, containers: &[Container]| {
         let observed = with(containers.to_vec());
         memory.note_ends(&pod, &observed, at(second));
@@ -409,16 +409,16 @@ fn one_end_lets_all_containers_begin_anew() {
     let also = [&found[..], &[since(7, running("a", 1)), unstartable]].concat();
     assert_eq!(decide(8, &also), [], "who could not be started had its turn");
     // Whoever does that again and again waits longer each time, and the others do not wait for it.
-    let tired = Memory {
+    let tired = WorkerState {
         restarts: BTreeMap::from([("a".into(), 3)]),
         begun_anew: [("a0".into(), 3_000_000_000)].into(),
-        ..Memory::default()
+        ..WorkerState::default()
     };
     assert_eq!(plan(&pod, false, &with(found.clone()), &tired, at(6)).actions, [start("b", 1)]);
     found.extend([since(7, running("a", 1)), since(7, running("b", 1))]);
     assert_eq!(decide(8, &found), [], "once");
     // A kubelet that begins then has noticed nothing yet.
-    memory = Memory::default();
+    memory = WorkerState::default();
     memory.note_ends(&pod, &with(found.clone()), at(9));
     assert_eq!(plan(&pod, false, &with(found), &memory, at(9)).actions, []);
 }
@@ -429,7 +429,7 @@ fn another_exit_code_restarts_nobody_else() {
     let pod = pod(json!({"spec": {"restartPolicy": "Never",
         "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));
     let observed = with(vec![container("a", 0, ContainerState::Exited, 1), container("b", 0, ContainerState::Running, 0)]);
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     memory.note_ends(&pod, &observed, at(5));
     assert_eq!(decide(&pod, &observed, &memory).actions, []);
 }

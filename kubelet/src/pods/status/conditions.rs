@@ -1,4 +1,4 @@
-//! What is true of a pod: its conditions. Pure.
+//! Computes a pod's conditions. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#pod-conditions>
 

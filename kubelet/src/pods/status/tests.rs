@@ -1,4 +1,4 @@
-//! What is told of a pod in each of its states.
+//! Tests of the status reported in each state of a pod.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::runtime::{Sandbox, SandboxState};
@@ -41,7 +41,7 @@ fn observed(state: ContainerState, exit_code: i32) -> Observed {
     Observed { sandboxes: vec![sandbox], containers: vec![container] }
 }
 
-fn build(pod: &Pod, observed: &Observed, memory: &Memory, waiting: &BTreeMap<String, (String, String)>) -> Value {
+fn build(pod: &Pod, observed: &Observed, memory: &WorkerState, waiting: &BTreeMap<String, (String, String)>) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
     Input { pod, observed, memory, waiting, node_ips: &node_ips, now: Timestamp::UNIX_EPOCH }.build()
 }
@@ -49,7 +49,7 @@ fn build(pod: &Pod, observed: &Observed, memory: &Memory, waiting: &BTreeMap<Str
 #[test]
 fn a_running_container_is_ready_when_its_probe_says_so() {
     let (pod, observed) = (pod("Always"), observed(ContainerState::Running, 0));
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
     assert_eq!((status["phase"].as_str(), status["conditions"][2]["status"].as_str()), (Some("Running"), Some("False")));
     assert_eq!(status["conditions"][3]["message"], "containers with unready status: [a]");
@@ -67,7 +67,7 @@ fn a_pod_is_ready_with_its_sidecars() {
     pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([sidecar])).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
     observed.containers.push(Container { id: "d".into(), name: "s".into(), ..observed.containers[0].clone() });
-    let mut memory = Memory::default();
+    let mut memory = WorkerState::default();
     memory.verdicts.insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
     assert_eq!(status["conditions"][2]["message"], "containers with unready status: [s]");
@@ -84,13 +84,13 @@ fn the_phase_of_what_has_ended() {
         ("OnFailure", 1, "Running"),
         ("Always", 0, "Running"),
     ] {
-        let found = build(&pod(policy), &observed(ContainerState::Exited, exit_code), &Memory::default(), &BTreeMap::new());
+        let found = build(&pod(policy), &observed(ContainerState::Exited, exit_code), &WorkerState::default(), &BTreeMap::new());
         assert_eq!(found["phase"], phase, "{policy} {exit_code}");
     }
     let mut deleted = pod("Always");
     deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     for (exit_code, phase) in [(0, "Succeeded"), (143, "Failed")] {
-        let found = build(&deleted, &observed(ContainerState::Exited, exit_code), &Memory::default(), &BTreeMap::new());
+        let found = build(&deleted, &observed(ContainerState::Exited, exit_code), &WorkerState::default(), &BTreeMap::new());
         assert_eq!(found["phase"], phase, "nothing starts again in a pod that is about to go");
     }
 }
@@ -98,7 +98,7 @@ fn the_phase_of_what_has_ended() {
 #[test]
 fn a_container_that_waits_shows_why_and_how_the_last_one_ended() {
     let waiting = BTreeMap::from([("a".to_owned(), ("CrashLoopBackOff".to_owned(), "back-off".to_owned()))]);
-    let status = build(&pod("Always"), &observed(ContainerState::Exited, 1), &Memory::default(), &waiting);
+    let status = build(&pod("Always"), &observed(ContainerState::Exited, 1), &WorkerState::default(), &waiting);
     let container = &status["containerStatuses"][0];
     assert_eq!(container["state"]["waiting"]["reason"], "CrashLoopBackOff");
     assert_eq!(container["lastState"]["terminated"]["reason"], "Error");
@@ -112,7 +112,7 @@ fn a_pod_that_was_refused_says_nothing_of_containers() {
         refused: true,
         ..model::Ended::default()
     };
-    let memory = Memory { ended: Some(ended), ..Memory::default() };
+    let memory = WorkerState { ended: Some(ended), ..WorkerState::default() };
     let status = build(&pod("Always"), &Observed::default(), &memory, &BTreeMap::new());
     assert_eq!((status["phase"].as_str(), status["reason"].as_str()), (Some("Failed"), Some("OutOfcpu")));
     assert!(status.get("containerStatuses").is_none());
@@ -120,7 +120,7 @@ fn a_pod_that_was_refused_says_nothing_of_containers() {
 
 /// What is told of a pod that the node ends: phase, reason and message, type and reason of its last condition.
 fn told(ended: &model::Ended, state: ContainerState, exit_code: i32) -> [String; 5] {
-    let memory = Memory { ended: Some(ended.clone()), ..Memory::default() };
+    let memory = WorkerState { ended: Some(ended.clone()), ..WorkerState::default() };
     let status = build(&pod("Always"), &observed(state, exit_code), &memory, &BTreeMap::new());
     let last = status["conditions"].as_array().unwrap().last().unwrap().clone();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -152,18 +152,18 @@ fn a_pod_that_goes_before_it_ran_has_failed() {
     let mut deleted = pod("Always");
     deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
-    let phase = |observed: &Observed| build(&deleted, observed, &Memory::default(), &BTreeMap::new())["phase"].clone();
+    let phase = |observed: &Observed| build(&deleted, observed, &WorkerState::default(), &BTreeMap::new())["phase"].clone();
     assert_eq!(phase(&observed), "Running", "it may end well");
     observed.containers.clear();
     assert_eq!(phase(&observed), "Failed");
-    let status = build(&deleted, &Observed::default(), &Memory::default(), &BTreeMap::new());
+    let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     let lost = json!({
         "exitCode": 137, "reason": "ContainerStatusUnknown",
         "message": "The container could not be located when the pod was terminated",
     });
     assert_eq!((&status["phase"], &status["containerStatuses"][0]["state"]["terminated"]), (&json!("Failed"), &lost));
     deleted.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([{"name": "i"}, {"name": "j"}])).unwrap();
-    let status = build(&deleted, &Observed::default(), &Memory::default(), &BTreeMap::new());
+    let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     let states = |list: &str, at: usize| status[list][at]["state"].as_object().unwrap().keys().next().unwrap().clone();
     let found = [("initContainerStatuses", 0), ("initContainerStatuses", 1), ("containerStatuses", 0)];
     assert_eq!(found.map(|(list, at)| states(list, at)), ["terminated", "waiting", "waiting"], "only one had its turn");
@@ -174,21 +174,21 @@ fn a_pod_that_initializes_again_is_pending() {
     let mut pod = pod("Always");
     pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([{"name": "i"}])).unwrap();
     let mut observed = observed(ContainerState::Exited, 255);
-    let status = build(&pod, &Observed::default(), &Memory::default(), &BTreeMap::new());
+    let status = build(&pod, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["containerStatuses"][0]["state"]["waiting"]["reason"], "PodInitializing");
     let init = Container { id: "i".into(), name: "i".into(), state: ContainerState::Running, ..observed.containers[0].clone() };
     observed.containers.push(init);
-    assert_eq!(build(&pod, &observed, &Memory::default(), &BTreeMap::new())["phase"], "Pending");
+    assert_eq!(build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"], "Pending");
     observed.containers[1].state = ContainerState::Exited;
-    assert_eq!(build(&pod, &observed, &Memory::default(), &BTreeMap::new())["phase"], "Running");
+    assert_eq!(build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"], "Running");
 }
 
 #[test]
 fn containers_can_start_once_their_volumes_are_there() {
     let mut observed = observed(ContainerState::Running, 0);
     let containers = std::mem::take(&mut observed.containers);
-    let mut memory = Memory::default();
-    let can_start = |observed: &Observed, memory: &Memory| {
+    let mut memory = WorkerState::default();
+    let can_start = |observed: &Observed, memory: &WorkerState| {
         build(&pod("Always"), observed, memory, &BTreeMap::new())["conditions"][0]["status"].clone()
     };
     assert_eq!(can_start(&observed, &memory), "True");
@@ -208,7 +208,7 @@ fn containers_can_start_once_their_volumes_are_there() {
 
 #[test]
 fn before_the_sandbox_there_is_no_address() {
-    let status = build(&pod("Always"), &Observed::default(), &Memory::default(), &BTreeMap::new());
+    let status = build(&pod("Always"), &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["phase"], "Pending");
     assert!(status.get("podIP").is_none());
     assert_eq!(status["containerStatuses"][0]["state"]["waiting"]["reason"], "ContainerCreating");
@@ -219,7 +219,7 @@ fn the_image_is_that_which_runs() {
     let pod = pod("Always");
     let mut observed = observed(ContainerState::Running, 0);
     observed.containers[0].labels = BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
-    let status = build(&pod, &observed, &Memory::default(), &BTreeMap::new());
+    let status = build(&pod, &observed, &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["containerStatuses"][0]["image"], "docker.io/library/nginx:1.25", "the new one is not there yet");
 }
 
@@ -230,7 +230,7 @@ fn the_run_before_a_power_cut_is_told_of() {
         let mut status = json!({"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 1});
         status.as_object_mut().unwrap().extend(known.as_object().unwrap().clone());
         pod.status = serde_json::from_value(json!({"containerStatuses": [status]})).unwrap();
-        let built = build(&pod, &observed(ContainerState::Running, 0), &Memory::default(), &BTreeMap::new());
+        let built = build(&pod, &observed(ContainerState::Running, 0), &WorkerState::default(), &BTreeMap::new());
         built["containerStatuses"][0]["lastState"]["terminated"].clone()
     };
     let running = json!({"running": {"startedAt": "2026-01-01T00:00:00Z"}});
@@ -247,23 +247,23 @@ fn the_run_before_a_power_cut_is_told_of() {
 
 #[test]
 fn a_lost_container_finishes_when_its_loss_is_noticed() {
-    let sync = |pod: &Pod, observed: &Observed, memory: &mut Memory, second: i64| {
+    let sync = |pod: &Pod, observed: &Observed, memory: &mut WorkerState, second: i64| {
         memory.note_losses(pod, observed, Timestamp::from_second(second).unwrap());
         build(pod, observed, memory, &BTreeMap::new())
     };
     let with_status = |status: Value| Pod { status: Some(serde_json::from_value(status).unwrap()), ..pod("Always") };
     let finished_at = |status: &Value, state: &str| status["containerStatuses"][0][state]["terminated"]["finishedAt"].clone();
-    let running = with_status(sync(&pod("Always"), &observed(ContainerState::Running, 0), &mut Memory::default(), 1));
+    let running = with_status(sync(&pod("Always"), &observed(ContainerState::Running, 0), &mut WorkerState::default(), 1));
     let mut replaced = observed(ContainerState::Running, 0);
     (replaced.containers[0].id, replaced.containers[0].attempt) = ("next".into(), 1);
     // The node lost power, or only the container's shim died.
     for lost in [Observed::default().recall(&running), observed(ContainerState::Unknown, 0)] {
-        let mut memory = Memory::default();
+        let mut memory = WorkerState::default();
         let reported = sync(&running, &lost, &mut memory, 50);
         assert_eq!(finished_at(&reported, "state"), "1970-01-01T00:00:50Z");
         assert_eq!(finished_at(&sync(&running, &lost, &mut memory, 51), "state"), "1970-01-01T00:00:50Z");
         assert_eq!(finished_at(&sync(&running, &replaced, &mut memory, 52), "lastState"), "1970-01-01T00:00:50Z");
-        let after_restart = sync(&with_status(reported), &lost, &mut Memory::default(), 53);
+        let after_restart = sync(&with_status(reported), &lost, &mut WorkerState::default(), 53);
         assert_eq!(finished_at(&after_restart, "state"), "1970-01-01T00:00:50Z");
     }
 }

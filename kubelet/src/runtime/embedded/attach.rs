@@ -1,4 +1,4 @@
-//! Attaching to running containers, and connections into a pod's network.
+//! Attaches to running containers, and opens connections inside a pod's network namespace.
 
 use std::{fs::File, net::IpAddr, os::fd::OwnedFd, sync::Arc, time::Duration};
 
@@ -36,7 +36,7 @@ impl Embedded {
             let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
             let (out, err) = (reader(out)?, reader(err)?);
             let request = Request::Attach { id: id.to_owned() };
-            let mut answer = self.shim(&record.sandbox_id).ask(request, vec![out_far, err_far]).await?;
+            let mut answer = self.shim(&record.sandbox_id).call(request, vec![out_far, err_far]).await?;
             let input = answer.descriptors.pop();
             let (stdin, resize) = match input {
                 Some(terminal) if record.tty => {
@@ -69,7 +69,7 @@ impl Embedded {
             }
             if once {
                 // It may have ended meanwhile.
-                let _ = shim.ask(Request::CloseInput { id }, Vec::new()).await;
+                let _ = shim.call(Request::CloseInput { id }, Vec::new()).await;
             }
         });
         Ok(sender)

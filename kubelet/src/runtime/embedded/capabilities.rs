@@ -1,4 +1,4 @@
-//! What a container's processes may do beyond others. Pure.
+//! Computes the Linux capabilities of a container's processes. Pure.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/security-context/#set-capabilities-for-a-container>
 

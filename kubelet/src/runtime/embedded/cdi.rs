@@ -1,6 +1,6 @@
-//! Devices that vendors describe in files on the node: what a container needs to use them.
+//! Container Device Interface (CDI): resolves names such as `vendor.com/gpu=gpu0` through the vendors' spec files on the node,
+//! and applies their edits to the container's OCI configuration.
 //!
-//! In: names such as `vendor.com/gpu=gpu0`. Out: changes to the container's OCI configuration.
 //! <https://github.com/cncf-tags/container-device-interface/blob/main/SPEC.md>
 
 use std::{
@@ -98,7 +98,7 @@ fn find(folders: &[&Path], names: &[String]) -> Result<Edits> {
                         known.insert(format!("{}={}", found.kind, device.name), needs);
                     }
                 }
-                Err(error) => tracing::warn!(file = %file.display(), error = format!("{error:#}"), "devices are not understood"),
+                Err(error) => tracing::warn!(file = %file.display(), error = format!("{error:#}"), "cannot load a CDI spec"),
             }
         }
     }
@@ -125,7 +125,7 @@ fn is_description(file: &Path) -> bool {
 
 fn read(file: &Path) -> Result<Description> {
     // JSON is YAML as well.
-    serde_norway::from_slice(&fs::read(file)?).context("it is no description of devices")
+    serde_norway::from_slice(&fs::read(file)?).context("invalid CDI spec")
 }
 
 impl Edits {
@@ -185,7 +185,7 @@ fn list(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = Value::Array(Vec::new());
     }
-    value.as_array_mut().unwrap_or_else(|| unreachable!("it was made a list"))
+    value.as_array_mut().unwrap_or_else(|| unreachable!("the value was set to an array"))
 }
 
 #[cfg(test)]

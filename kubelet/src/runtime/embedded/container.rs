@@ -1,4 +1,4 @@
-//! Containers: made, started, ended, removed.
+//! Creates, starts, stops and removes containers.
 
 use std::{
     fs,
@@ -68,7 +68,7 @@ impl Embedded {
             Ok(record) => self.shared.state.add_container(record, None),
             Err(error) => {
                 if let Err(left) = self.remove_container_files(&record).await {
-                    tracing::warn!(container = id, error = %left, "a container that could not be made leaves files behind");
+                    tracing::warn!(container = id, error = %left, "cannot clean up after a failed container creation");
                 }
                 return Err(error);
             }
@@ -87,10 +87,10 @@ impl Embedded {
         let options = &self.shared.options;
         let folder = options.container(&record.sandbox_id, &record.id);
         let root = folder.join("rootfs");
-        fs::create_dir_all(&root).context("make the container's folder")?;
+        fs::create_dir_all(&root).context("create the container's directory")?;
         records::write(&folder, record)?;
         if let Some(logs) = record.log_path.parent() {
-            fs::create_dir_all(logs).context("make the log's folder")?;
+            fs::create_dir_all(logs).context("create the log directory")?;
         }
         let version = options.hierarchies.version();
         let mut config = config.clone();
@@ -100,7 +100,7 @@ impl Embedded {
             users.show_all(&mut config.mounts, &folder.join("mounts"))?;
         }
         if !config.apparmor.is_empty() {
-            apparmor::look_for(&config.apparmor)?;
+            apparmor::ensure_loaded(&config.apparmor)?;
         }
         let mut settings = table::limits(version, &config.resources);
         let edits = cdi::edits(&config.cdi_devices)?;
@@ -113,8 +113,8 @@ impl Embedded {
         options.hierarchies.create(&record.cgroup, &settings)?;
         options.hierarchies.limit_pages(&record.cgroup, &config.resources.pages)?;
         if version == Version::V2 && !config.privileged {
-            let group = options.hierarchies.folder("devices", &record.cgroup).context("find the container's group")?;
-            restrict(&group, table::devices(&rules)).context("keep the container from the node's devices")?;
+            let group = options.hierarchies.folder("devices", &record.cgroup).context("find the container's cgroup")?;
+            restrict(&group, table::devices(&rules)).context("restrict the container's device access")?;
         }
         let layers: Vec<PathBuf> = image.layers.iter().map(|digest| options.images.layer(digest)).collect();
         let writable = options.writable(&record.id);
@@ -138,7 +138,7 @@ impl Embedded {
         let (passwd, group) = (rootfs::read_inside(&root, "etc/passwd"), rootfs::read_inside(&root, "etc/group"));
         let mut user = rootfs::user(&wanted, &passwd, &group)?;
         if let Some(gid) = config.run_as_group {
-            user.gid = u32::try_from(gid).context("runAsGroup is no group number")?;
+            user.gid = u32::try_from(gid).context("runAsGroup is not a valid group ID")?;
         }
         let place = spec::Place {
             root: &root,
@@ -152,7 +152,7 @@ impl Embedded {
             capabilities: own_capabilities(),
             seccomp: seccomp::local(&config.seccomp)?,
             shim: &options.shim,
-            heat: heat(),
+            thermal_paths: thermal_paths(),
             devices: seen,
         };
         let mut spec = spec::spec(&image.config, config, &user, &place);
@@ -170,7 +170,8 @@ impl Embedded {
             Processes::Pod => PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PROCESSES)),
             Processes::Of(id) => {
                 let target = self.shared.state.containers().into_iter().find(|container| container.id == *id);
-                let pid = target.map(|target| target.pid).filter(|pid| *pid > 0).context("the target container does not run")?;
+                let pid =
+                    target.map(|target| target.pid).filter(|pid| *pid > 0).context("the target container is not running")?;
                 PidNamespace::Joined(format!("/proc/{pid}/ns/pid").into())
             }
         })
@@ -186,10 +187,8 @@ impl Embedded {
     pub(super) async fn move_container(&self, id: &str, cpus: String) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        blocking("move a container", move || {
-            Ok(runtime.shared.options.hierarchies.apply(&record.cgroup, &[table::processors(cpus)])?)
-        })
-        .await
+        blocking("update cpuset", move || Ok(runtime.shared.options.hierarchies.apply(&record.cgroup, &[table::cpuset(cpus)])?))
+            .await
     }
 
     /// Writes limits to a group. None are said as such: the group may have had some.
@@ -231,7 +230,7 @@ impl Embedded {
             stdin: record.stdin,
             shares_processes: record.shares_processes,
         };
-        match self.shim(&record.sandbox_id).ask(Request::Start(request), Vec::new()).await {
+        match self.shim(&record.sandbox_id).call(Request::Start(request), Vec::new()).await {
             Ok(_) => {
                 let status = fs::read(folder.join("status.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
                 let started = ContainerStatus { id: id.to_owned(), started_at: now(), ..ContainerStatus::default() };
@@ -270,16 +269,16 @@ impl Embedded {
         self.signal(&record, nix::libc::SIGKILL).await;
         if tokio::time::timeout(KILL_DEADLINE, self.wait_for_end(id)).await.is_err() {
             self.shared.options.hierarchies.kill(&record.cgroup);
-            return Err(failed("stop container", "it does not end although it was killed"));
+            return Err(failed("stop container", "the container did not exit after SIGKILL"));
         }
         Ok(())
     }
 
     async fn signal(&self, record: &ContainerRecord, signal: i32) {
         let request = Request::Kill { id: record.id.clone(), signal };
-        if let Err(error) = self.shim(&record.sandbox_id).ask(request, Vec::new()).await {
+        if let Err(error) = self.shim(&record.sandbox_id).call(request, Vec::new()).await {
             // It has ended meanwhile, or its shim has; the wait that follows finds out.
-            tracing::debug!(container = record.id, error = format!("{error:#}"), "cannot signal");
+            tracing::debug!(container = record.id, error = format!("{error:#}"), "cannot signal a container");
         }
     }
 
@@ -299,7 +298,7 @@ impl Embedded {
             return Err(failed("remove container", format!("container {id} is running")));
         }
         if self.shared.state.is_ready(&record.sandbox_id) {
-            let forgotten = self.shim(&record.sandbox_id).ask(Request::Delete { id: id.to_owned() }, Vec::new()).await;
+            let forgotten = self.shim(&record.sandbox_id).call(Request::Delete { id: id.to_owned() }, Vec::new()).await;
             forgotten.map_err(|error| failed("remove container", error))?;
         }
         self.remove_container_files(&record).await?;
@@ -322,7 +321,7 @@ impl Embedded {
 }
 
 /// Folders of the node in which processors tell of their heat.
-fn heat() -> &'static [String] {
+fn thermal_paths() -> &'static [String] {
     static FOLDERS: std::sync::OnceLock<Vec<String>> = std::sync::OnceLock::new();
     FOLDERS.get_or_init(|| {
         let processors = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
@@ -347,7 +346,7 @@ fn lowest_oom_score() -> i32 {
         let own = fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let lowered = fs::write(FILE, "-999").is_ok();
         if lowered && let Err(error) = fs::write(FILE, own.to_string()) {
-            tracing::warn!(%error, "cannot take the out-of-memory score back");
+            tracing::warn!(%error, "cannot restore oom_score_adj");
         }
         if lowered { -1000 } else { own }
     })

@@ -1,4 +1,4 @@
-//! Devices of the node: a privileged container sees all of them, others those that they were given.
+//! Host devices in containers: a privileged container gets all of them, any other only those allocated to it.
 //!
 //! <https://kubernetes.io/docs/concepts/security/linux-kernel-security-constraints/#privileged-containers>
 
@@ -81,11 +81,11 @@ pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<Stri
     let (mut seen, mut rules) = (Vec::new(), Vec::new());
     for one in wanted {
         let host_path = &one.host_path;
-        let metadata = fs::metadata(host_path).with_context(|| format!("look at {}", host_path.display()))?;
+        let metadata = fs::metadata(host_path).with_context(|| format!("stat {}", host_path.display()))?;
         let found = match Device::new(host_path, &metadata) {
             Some(device) => vec![device],
             None if metadata.is_dir() => below(host_path, |_| false),
-            None => anyhow::bail!("{} is no device", host_path.display()),
+            None => anyhow::bail!("{} is not a device", host_path.display()),
         };
         let permissions = if one.permissions.is_empty() { "rwm" } else { &one.permissions };
         for mut device in found {
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(with("/dev/null", None, "").unwrap(), (vec![], vec!["c 1:3 rwm".to_owned()]));
         let (seen, rules) = with("/dev/null", Some("/dev/x"), "r").unwrap();
         assert_eq!((seen[0].path.as_path(), rules), (Path::new("/dev/x"), vec!["c 1:3 r".to_owned()]));
-        assert!(with("/etc/passwd", None, "").unwrap_err().to_string().contains("is no device"));
+        assert!(with("/etc/passwd", None, "").unwrap_err().to_string().contains("is not a device"));
         let all = of_node(Path::new("/dev"), Vec::new());
         assert!(all.iter().all(|device| device.path != Path::new("/dev/null")), "every container has its own");
         assert!(of_node(Path::new("/etc"), Vec::new()).is_empty());

@@ -1,4 +1,4 @@
-//! Commands inside running containers: probes that are waited for, sessions with streams.
+//! Runs commands in running containers: synchronously for probes, or as sessions with streams.
 
 use std::{
     io,
@@ -47,7 +47,7 @@ async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
     match replies.next().await? {
         Some(Reply::ExecExited { code }) => Ok(code),
         Some(Reply::Failed { message }) => bail!(message),
-        _ => bail!("the shim ended before the command did"),
+        _ => bail!("the shim exited before the command did"),
     }
 }
 
@@ -80,7 +80,7 @@ impl Embedded {
         let run = async {
             let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
             let (out, err) = (reader(out)?, reader(err)?);
-            let answer = self.shim(&sandbox).ask(request, vec![out_far, err_far]).await?;
+            let answer = self.shim(&sandbox).call(request, vec![out_far, err_far]).await?;
             let mut replies = Replies::new(answer)?;
             // A process that the command left behind may hold the streams open: only its own end counts.
             let (stdout, stderr) = (tokio::spawn(keep(out)), tokio::spawn(keep(err)));
@@ -102,7 +102,7 @@ impl Embedded {
         let shim = self.shim(&sandbox);
         let opened = async {
             if request.tty {
-                let answer = shim.ask(wire, Vec::new()).await?;
+                let answer = shim.call(wire, Vec::new()).await?;
                 return terminal_session(answer, request.stdin);
             }
             let ((out, out_far), (err, err_far)) = (pipe_pair()?, pipe_pair()?);
@@ -116,7 +116,7 @@ impl Embedded {
                 stdin = Some(feed(pipe::Sender::from_owned_fd(near)?));
             }
             descriptors.extend([out_far, err_far]);
-            let answer = shim.ask(wire, descriptors).await?;
+            let answer = shim.call(wire, descriptors).await?;
             let (stdout, stderr) = (drain(out), drain(err));
             Ok(ExecSession { stdin, stdout, stderr, resize: None, exit: wait(Replies::new(answer)?), ends_with_input: false })
         };
@@ -166,8 +166,8 @@ fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
 }
 
 /// A session whose streams are one terminal.
-fn terminal_session(mut answer: super::shim::Answer, stdin: bool) -> anyhow::Result<ExecSession> {
-    let descriptor = answer.descriptors.pop().context("no terminal came with the answer")?;
+fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::Result<ExecSession> {
+    let descriptor = answer.descriptors.pop().context("the shim's response contains no terminal")?;
     set_nonblocking(&descriptor)?;
     let terminal = Arc::new(watched(descriptor)?);
     let (output, stdout) = mpsc::channel(PIECES_MAX);

@@ -1,10 +1,9 @@
-//! The runtime that is part of Kontiki: libcontainer in shims, overlayfs, our own image store.
+//! Kontiki's built-in container runtime: libcontainer in shims, overlayfs and its own image store.
 //!
-//! In: calls of [`Runtime`]. Out: sandboxes below the run folder (which a reboot empties) and containers'
-//! changes below the data folder. Each sandbox has a shim; what the shim tells is kept in memory, so that
-//! listing costs nothing.
-//! Invariant: a record is on disk before what it describes exists, so that a kubelet that ends in the middle
-//! finds and removes every mount, interface and group.
+//! Implements [`Runtime`]. Sandboxes are stored under the run directory, which a reboot empties, and containers' writable layers
+//! under the data directory. Each sandbox has a shim, whose events are cached in memory so that listing is cheap.
+//! Invariant: a record is on disk before the resource that it describes exists, so that after a crash the kubelet finds and
+//! removes every mount, interface and cgroup.
 
 mod attach;
 mod capabilities;
@@ -13,18 +12,18 @@ mod container;
 mod devices;
 mod exec;
 mod names;
-mod program;
+mod pod_routes;
 mod records;
 mod rootfs;
 mod sandbox;
 mod seccomp;
 mod shim;
+mod shim_binary;
 mod spec;
 mod state;
 mod stats;
 mod users;
 mod volumes;
-mod ways;
 
 use std::{
     collections::BTreeSet,
@@ -123,7 +122,7 @@ impl Embedded {
         let folders = [options.run.join("sandboxes"), options.data.join("containers")];
         let made = folders.iter().try_for_each(fs::create_dir_all);
         made.map_err(|error| failed("start the runtime", error))?;
-        let shown = program::show(&options.shim, &options.run.join("program"));
+        let shown = shim_binary::show(&options.shim, &options.run.join("program"));
         options.shim = shown.map_err(|error| failed("protect the shim", format!("{error:#}")))?;
         let shared = Shared {
             options,
@@ -135,7 +134,7 @@ impl Embedded {
         let runtime = Self { shared: Arc::new(shared) };
         runtime.restore().await?;
         tokio::spawn(runtime.clone().keep_ports());
-        tokio::spawn(runtime.clone().keep_ways());
+        tokio::spawn(runtime.clone().maintain_routes());
         Ok(runtime)
     }
 }
@@ -168,7 +167,7 @@ impl Runtime for Embedded {
         self.delete_sandbox(id).await
     }
 
-    async fn look_at_pod(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError> {
+    async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError> {
         Ok(self.shared.state.of_pod(uid))
     }
 
@@ -198,7 +197,7 @@ impl Runtime for Embedded {
 
     async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
-        let reopened = self.shim(&record.sandbox_id).ask(Request::ReopenLog { id: id.to_owned() }, Vec::new()).await;
+        let reopened = self.shim(&record.sandbox_id).call(Request::ReopenLog { id: id.to_owned() }, Vec::new()).await;
         reopened.map(drop).map_err(|error| failed("reopen log", error))
     }
 
@@ -234,7 +233,7 @@ impl Runtime for Embedded {
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
         let (runtime, group) = (self.clone(), group.to_owned());
-        blocking("limit pods", move || {
+        blocking("set pod cgroup limits", move || {
             let hierarchies = &runtime.shared.options.hierarchies;
             // The first version refuses a limit below what is in use; the second kills pods until the rest is within it.
             let in_use = i64::try_from(hierarchies.usage(&group).memory_working_set).unwrap_or(i64::MAX);

@@ -1,4 +1,4 @@
-//! Identifiers and where things lie.
+//! Identifiers and paths of sandboxes and containers.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! What is kept on disk of a sandbox and of a container.
+//! The records of sandboxes and containers on disk.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! A container's root: the image's layers below, what the container writes above.
+//! A container's root file system: an overlay of the image's layers and the container's writable layer.
 
 use std::{
     fs::{self, File},
@@ -28,14 +28,14 @@ const DESCRIPTORS: &str = "/proc/self/fd/";
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
     let (upper, work) = (writable.join("upper"), writable.join("work"));
     for folder in [&upper, &work] {
-        fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+        fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     }
     // The container's root directory has this mode, which must not depend on the umask.
     fs::set_permissions(&upper, PermissionsExt::from_mode(0o755)).with_context(|| format!("chmod {}", upper.display()))?;
     if owner != 0 {
-        chown(&upper, Some(owner), Some(owner)).context("give the container its root")?;
+        chown(&upper, Some(owner), Some(owner)).context("chown the container's root directory")?;
     }
-    fs::create_dir_all(root).with_context(|| format!("make {}", root.display()))?;
+    fs::create_dir_all(root).with_context(|| format!("create {}", root.display()))?;
     // overlayfs needs a lower directory, even for an image without layers.
     let empty = layers.is_empty().then(|| writable.join("empty"));
     if let Some(empty) = &empty {
@@ -46,14 +46,14 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
 
 /// Mounts layers (lowest first) at `at`, to be read only. May be repeated.
 pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
-    fs::create_dir_all(at).with_context(|| format!("make {}", at.display()))?;
+    fs::create_dir_all(at).with_context(|| format!("create {}", at.display()))?;
     let mounts = fs::read_to_string("/proc/self/mounts").context("read the mounts")?;
     if mounts.lines().filter_map(|line| line.split(' ').nth(1)).any(|point| Path::new(point) == at) {
         return Ok(());
     }
     // The kernel wants two folders where none is writable; the empty one below the others shows nothing.
     let empty = at.with_extension("empty");
-    fs::create_dir_all(&empty).with_context(|| format!("make {}", empty.display()))?;
+    fs::create_dir_all(&empty).with_context(|| format!("create {}", empty.display()))?;
     stack(std::iter::once(&empty).chain(layers), &[], at, MsFlags::MS_RDONLY)
 }
 

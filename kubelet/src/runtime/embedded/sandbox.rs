@@ -1,4 +1,4 @@
-//! Sandboxes: made, found again, stopped, removed.
+//! Creates, restores, stops and removes pod sandboxes.
 
 use std::{
     fs::{self, Permissions},
@@ -75,7 +75,7 @@ impl Embedded {
             Ok(()) => Ok(id),
             Err(error) => {
                 if let Err(left) = self.clean_sandbox(&record).await {
-                    tracing::warn!(sandbox = record.id, error = %left, "cannot remove what is left of a sandbox that failed");
+                    tracing::warn!(sandbox = record.id, error = %left, "cannot clean up after a failed sandbox creation");
                 }
                 Err(error)
             }
@@ -88,15 +88,15 @@ impl Embedded {
         let (first, resources, host_ipc) = (record.clone(), config.resources.clone(), config.host_ipc);
         let place = folder.clone();
         blocking("create sandbox", move || {
-            fs::create_dir_all(place.join("containers")).context("make the sandbox's folder")?;
-            protect(&place, first.first_user).context("protect the sandbox's folder")?;
+            fs::create_dir_all(place.join("containers")).context("create the sandbox's directory")?;
+            protect(&place, first.first_user).context("restrict access to the sandbox's directory")?;
             records::write(&place, &first)?;
-            fs::create_dir_all(&first.log_directory).context("make the pod's log folder")?;
+            fs::create_dir_all(&first.log_directory).context("create the pod's log directory")?;
             let hierarchies = &runtime.shared.options.hierarchies;
             hierarchies.create(&first.cgroup, &table::limits(hierarchies.version(), &resources))?;
             hierarchies.limit_pages(&first.cgroup, &resources.pages)?;
             if host_ipc {
-                std::os::unix::fs::symlink("/dev/shm", place.join("shm")).context("share the node's memory")?;
+                std::os::unix::fs::symlink("/dev/shm", place.join("shm")).context("link the node's /dev/shm")?;
                 return Ok(());
             }
             rootfs::mount_shared_memory(&place.join("shm"))
@@ -132,16 +132,16 @@ impl Embedded {
         let has_ports = !record.host_ports.is_empty();
         self.shared.state.add_sandbox(record.clone(), true);
         if has_ports {
-            self.lead_ports(Some(pod::host_interface(&id))).await?;
+            self.sync_host_ports(Some(pod::host_interface(&id))).await?;
         }
         self.listen(id);
         Ok(())
     }
 
     /// Makes the node's ports lead where the sandboxes that are there want them.
-    async fn lead_ports(&self, interface: Option<String>) -> Result<(), RuntimeError> {
+    async fn sync_host_ports(&self, interface: Option<String>) -> Result<(), RuntimeError> {
         let runtime = self.clone();
-        blocking("lead host ports", move || {
+        blocking("set up host ports", move || {
             // One at a time: the last word counts.
             let _turn = runtime.shared.host_ports.lock();
             let (ports, options) = (runtime.shared.state.host_ports(), &runtime.shared.options);
@@ -163,16 +163,16 @@ impl Embedded {
         let mut is_outdated = true;
         loop {
             if !self.shared.state.host_ports().is_empty() {
-                let is_there = blocking("look for host ports", host_ports::is_there).await;
+                let is_there = blocking("check host ports", host_ports::is_there).await;
                 if matches!(is_there, Ok(false)) {
-                    tracing::warn!("the kernel does not have the node's ports; they are made anew");
+                    tracing::warn!("the hostPort rules are missing from nftables; recreating them");
                     is_outdated = true;
                 }
                 if is_outdated {
-                    let led = self.lead_ports(None).await;
+                    let led = self.sync_host_ports(None).await;
                     is_outdated = led.is_err();
                     if let Err(error) = led {
-                        tracing::warn!(%error, "the node's ports may lead nowhere");
+                        tracing::warn!(%error, "cannot restore the hostPort rules");
                     }
                 }
             }
@@ -185,7 +185,7 @@ impl Embedded {
         let (shim, state) = (self.shim(&id), self.shared.state.clone());
         tokio::spawn(async move {
             if let Err(error) = shim.listen(|status| state.heard(status)).await {
-                tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim hung up");
+                tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
             }
             state.shim_ended(&id);
         });
@@ -194,7 +194,7 @@ impl Embedded {
     fn take_users(&self) -> Result<u32, RuntimeError> {
         let mut taken = self.shared.users.lock();
         let first = users::free(&taken, rand::random());
-        let first = first.ok_or_else(|| failed("create sandbox", "the node has no users left for the pod"))?;
+        let first = first.ok_or_else(|| failed("create sandbox", "the node has no free user ID range for the pod"))?;
         taken.insert(first);
         Ok(first)
     }
@@ -209,7 +209,7 @@ impl Embedded {
     fn take_addresses(&self, sandbox: &str) -> Result<Vec<IpAddr>, RuntimeError> {
         let ranges = self.shared.options.pod_ranges.borrow().clone();
         if ranges.is_empty() {
-            return Err(failed("set up the pod network", "the node has no range of pod addresses yet"));
+            return Err(failed("set up the pod network", "the node has no pod CIDR yet"));
         }
         let given = self.shared.addresses.lock().take(&ranges, sandbox);
         given.ok_or_else(|| failed("set up the pod network", "the node has no free pod address"))
@@ -220,8 +220,8 @@ impl Embedded {
         let Some(record) = self.shared.state.sandbox(id) else { return Ok(()) };
         if self.shared.state.is_ready(id) {
             // A shim that does not answer any more is killed with its group below.
-            if let Err(error) = self.shim(id).ask(Request::Shutdown, Vec::new()).await {
-                tracing::debug!(sandbox = id, %error, "the shim does not answer");
+            if let Err(error) = self.shim(id).call(Request::Shutdown, Vec::new()).await {
+                tracing::debug!(sandbox = id, %error, "the shim does not respond");
             }
             let gone = self.wait_for_shim(id);
             if tokio::time::timeout(STOP_DEADLINE, gone).await.is_err() {
@@ -230,7 +230,7 @@ impl Embedded {
         }
         self.shared.state.shim_ended(id);
         if !record.host_ports.is_empty() {
-            self.lead_ports(None).await?;
+            self.sync_host_ports(None).await?;
         }
         self.clear_sandbox(&record).await
     }
@@ -299,7 +299,7 @@ impl Embedded {
             let Ok(record) = records::read::<SandboxRecord>(&folder) else {
                 // Begun and not recorded: nothing but a folder.
                 if let Err(error) = rootfs::remove_folder(&folder) {
-                    tracing::warn!(folder = %folder.display(), %error, "what is left of a sandbox stays for now");
+                    tracing::warn!(directory = %folder.display(), %error, "cannot clean up a sandbox yet");
                 }
                 continue;
             };
@@ -307,7 +307,7 @@ impl Embedded {
                 match self.clean_sandbox(&record).await {
                     Ok(()) => continue,
                     // It is removed with its pod, or tried again.
-                    Err(error) => tracing::warn!(sandbox = record.id, %error, "what is left of a sandbox stays for now"),
+                    Err(error) => tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet"),
                 }
             }
             self.shared.addresses.lock().note(&record.addresses().collect::<Vec<_>>(), &record.id);
@@ -345,7 +345,7 @@ impl Embedded {
         tokio::task::spawn_blocking(move || {
             for folder in left {
                 if let Err(error) = rootfs::remove_folder(&folder) {
-                    tracing::warn!(folder = %folder.display(), %error, "what a container wrote stays until the next start");
+                    tracing::warn!(directory = %folder.display(), %error, "cannot remove an orphaned writable layer");
                 }
             }
         });

@@ -1,7 +1,8 @@
-//! Which system calls a container may make. Pure but for reading a profile that lies on the node.
+//! Builds a container's seccomp profile. Pure, except for reading a Localhost profile from the node.
 //!
-//! In: what the pod asks for, the capabilities that the container has. Out: `linux.seccomp` of its configuration, which
-//! the shim makes a program of.
+//! The pod's setting and the container's capabilities determine `linux.seccomp` in the OCI configuration, which the shim compiles
+//! to a filter.
+//!
 //! <https://kubernetes.io/docs/reference/node/seccomp/>
 
 use std::{fs, path::Path};

@@ -1,4 +1,4 @@
-//! The way to a shim: start one, ask it, listen to it.
+//! Client for a shim: starts it, sends requests and receives its events.
 
 use std::{
     fs, io,
@@ -35,7 +35,7 @@ pub struct Shim {
 }
 
 /// An answer, and what came with it.
-pub struct Answer {
+pub struct Response {
     /// The words.
     pub reply: Reply,
     /// Descriptors beside them.
@@ -56,7 +56,7 @@ impl Shim {
         fs::write(self.folder.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;
         // The shim cuts it when it is long; whoever writes goes on at its end.
         let log = fs::File::options().append(true).create(true).open(self.folder.join("shim.log"));
-        let log = log.context("make the shim's log")?;
+        let log = log.context("create the shim's log")?;
         let mut child = Command::new(program)
             .arg(&self.folder)
             .stdin(Stdio::null())
@@ -64,7 +64,7 @@ impl Shim {
             .stderr(log)
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
-        let pid = child.id().context("the shim has ended")?;
+        let pid = child.id().context("the shim has exited")?;
         // Containers have what the shim has, and none is started before it is asked to.
         open_files::give_back(pid).context("set the shim's limit of open files")?;
         let output = child.stdout.take().context("the shim has no output")?;
@@ -86,9 +86,9 @@ impl Shim {
     }
 
     /// Asks and waits for the first answer. A refusal is an error with the shim's words.
-    pub async fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Answer> {
+    pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
         let path = self.folder.join(SOCKET);
-        let answer = tokio::task::spawn_blocking(move || ask(&path, &request, &descriptors)).await??;
+        let answer = tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
         match answer.reply {
             Reply::Failed { message } => bail!(message),
             _ => Ok(answer),
@@ -97,8 +97,8 @@ impl Shim {
 
     /// All containers as the shim knows them, then their ends as they come, until it is gone.
     pub async fn listen(&self, heard: impl Fn(ContainerStatus)) -> Result<()> {
-        let answer = self.ask(Request::Watch, Vec::new()).await?;
-        if let Reply::State { containers } = self.ask(Request::State, Vec::new()).await?.reply {
+        let answer = self.call(Request::Watch, Vec::new()).await?;
+        if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
             containers.into_iter().for_each(&heard);
         }
         let mut replies = Replies::new(answer)?;
@@ -111,16 +111,16 @@ impl Shim {
     }
 }
 
-fn ask(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Answer> {
+fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Response> {
     use std::os::fd::AsRawFd;
     let stream = frame::uninterrupted(Some(ANSWER_DEADLINE), || UnixStream::connect(path)).context("connect to the shim")?;
     stream.set_read_timeout(Some(ANSWER_DEADLINE))?;
     stream.set_write_timeout(Some(ANSWER_DEADLINE))?;
     let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
-    frame::send(&stream, request, &raw).context("ask the shim")?;
+    frame::send(&stream, request, &raw).context("send a request to the shim")?;
     let (mut rest, mut received) = (Vec::new(), Vec::new());
-    let reply = frame::read(&stream, &mut rest, &mut received).context("hear from the shim")?;
-    Ok(Answer { reply, descriptors: received, stream, rest })
+    let reply = frame::read(&stream, &mut rest, &mut received).context("read the shim's response")?;
+    Ok(Response { reply, descriptors: received, stream, rest })
 }
 
 /// Replies that follow on a connection.
@@ -130,7 +130,7 @@ pub struct Replies {
 }
 
 impl Replies {
-    pub fn new(answer: Answer) -> io::Result<Self> {
+    pub fn new(answer: Response) -> io::Result<Self> {
         answer.stream.set_nonblocking(true)?;
         Ok(Self { stream: tokio::net::UnixStream::from_std(answer.stream)?, rest: answer.rest })
     }

@@ -1,6 +1,5 @@
-//! The OCI configuration of a container. Pure.
-//!
-//! In: the image's words, the kubelet's, and where things lie. Out: `config.json`.
+//! Builds a container's OCI configuration (`config.json`) from the image's configuration, the kubelet's and the paths on the
+//! node. Pure.
 
 use std::path::{Path, PathBuf};
 
@@ -44,7 +43,7 @@ pub struct Place<'a> {
     /// The shim's program, which does what libcontainer does not.
     pub shim: &'a Path,
     /// What each processor tells of its heat: by it one sees what others compute.
-    pub heat: &'a [String],
+    pub thermal_paths: &'a [String],
 }
 
 /// The PID namespace of a container.
@@ -241,7 +240,7 @@ pub fn spec(image: &ImageConfig, config: &ContainerConfig, user: &User, place: &
     groups.sort_unstable();
     groups.dedup();
     let open = config.privileged || config.unmasked_proc;
-    let masked = MASKED.into_iter().chain(place.heat.iter().map(String::as_str));
+    let masked = MASKED.into_iter().chain(place.thermal_paths.iter().map(String::as_str));
     let masked: Vec<_> = masked.filter(|_| !open).collect();
     let read_only: &[&str] = if open { &[] } else { &READ_ONLY };
     let mut spec = json!({
@@ -341,7 +340,7 @@ mod tests {
             seccomp: None,
             devices: Vec::new(),
             shim: path("/shim"),
-            heat: &[],
+            thermal_paths: &[],
         }
     }
 
@@ -394,14 +393,14 @@ mod tests {
 
     #[test]
     fn others_work_is_not_read_off_the_processors() {
-        let heat = ["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()];
+        let thermal_paths = ["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()];
         let masked = |privileged| {
             let config = ContainerConfig { privileged, ..ContainerConfig::default() };
-            let place = Place { heat: &heat, ..place(PidNamespace::New) };
+            let place = Place { thermal_paths: &thermal_paths, ..place(PidNamespace::New) };
             let spec = spec(&ImageConfig::default(), &config, &User::default(), &place);
             spec["linux"]["maskedPaths"].as_array().cloned().unwrap_or_default()
         };
-        assert!(masked(false).ends_with(&[json!("/sys/devices/virtual/powercap"), json!(heat[0])]));
+        assert!(masked(false).ends_with(&[json!("/sys/devices/virtual/powercap"), json!(thermal_paths[0])]));
         assert!(masked(true).is_empty());
     }
 

@@ -1,6 +1,6 @@
-//! What is known of sandboxes and containers, in memory; fed by records and by what the shims tell.
+//! The in-memory state of sandboxes and containers, built from the records and the shims' events.
 //!
-//! Invariant: a container that has ended never runs again, in whatever order the news of it comes.
+//! Invariant: a container that has exited never returns to running, in whatever order its events arrive.
 
 use std::collections::HashMap;
 
@@ -48,7 +48,7 @@ impl State {
         self.events.subscribe()
     }
 
-    fn tell(&self, pod_uid: &str) {
+    fn notify(&self, pod_uid: &str) {
         // Nobody listens before the kubelet has started.
         let _ = self.events.send(pod_uid.to_owned());
     }
@@ -56,7 +56,7 @@ impl State {
     pub fn add_sandbox(&self, record: SandboxRecord, ready: bool) {
         let pod_uid = record.pod_uid.clone();
         self.tables.lock().sandboxes.insert(record.id.clone(), SandboxEntry { record, ready });
-        self.tell(&pod_uid);
+        self.notify(&pod_uid);
     }
 
     pub fn add_container(&self, record: ContainerRecord, status: Option<ContainerStatus>) {
@@ -122,7 +122,7 @@ impl State {
             pod.filter(|_| changed)
         };
         if let Some(pod_uid) = pod_uid {
-            self.tell(&pod_uid);
+            self.notify(&pod_uid);
         }
     }
 
@@ -140,7 +140,7 @@ impl State {
             }
             pod_uid
         };
-        self.tell(&pod_uid);
+        self.notify(&pod_uid);
     }
 
     /// Whether a container has ended, or its end can no longer be heard of.

@@ -1,22 +1,22 @@
-//! Figures of containers, pods and the node: from groups, interfaces and file systems.
+//! Stats of containers, pods and the node, read from cgroups, network interfaces and file systems.
 
 use std::fs;
 
 use super::{Embedded, blocking};
 use crate::{
     cgroups::available_memory,
+    dir_size,
     disk::file_system,
     network::traffic,
     runtime::{ContainerDetails, ContainerStats, NodeStats, RuntimeError, SandboxStats},
-    sizes,
 };
 
 impl Embedded {
     pub(super) async fn stats_of_container(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        let (written_bytes, written_inodes) = sizes::of(self.shared.options.writable(&record.id).join("upper")).await;
-        blocking("read figures", move || {
+        let (written_bytes, written_inodes) = dir_size::of(self.shared.options.writable(&record.id).join("upper")).await;
+        blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             Ok(ContainerStats { usage, written_bytes, written_inodes })
         })
@@ -26,13 +26,13 @@ impl Embedded {
     pub(super) async fn details_of_container(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
         let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        blocking("read figures", move || Ok(runtime.shared.options.hierarchies.details(&record.cgroup))).await
+        blocking("read stats", move || Ok(runtime.shared.options.hierarchies.details(&record.cgroup))).await
     }
 
     pub(super) async fn stats_of_sandbox(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
         let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         let runtime = self.clone();
-        blocking("read figures", move || {
+        blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             let file = format!("/proc/{}/net/dev", record.shim_pid);
             let carried = record.address.and_then(|_| traffic::carried(&fs::read_to_string(file).ok()?).remove("eth0"));
@@ -43,7 +43,7 @@ impl Embedded {
 
     pub(super) async fn stats_of_node(&self) -> Result<NodeStats, RuntimeError> {
         let runtime = self.clone();
-        blocking("read figures", move || {
+        blocking("read stats", move || {
             let options = &runtime.shared.options;
             let images = options.images.list();
             let system = options.hierarchies.own().map(|own| (own.usage(""), own.made_at("")));

@@ -1,7 +1,7 @@
-//! Users of a pod's own: which of the node's they are, and how files of the node look to them.
+//! User namespaces: allocates a pod's range of host IDs and creates its idmapped mounts.
 //!
-//! In: files that belong to the node's root, and the pod's user namespace. Out: mounts in which they belong to the pod's root.
-//! On disk nothing changes: a volume is the same to a pod whose users are others the next time.
+//! In these mounts, files that belong to the node's root user belong to the pod's root user. Ownership on disk does not change,
+//! so a volume looks the same to a pod that later gets a different range.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/user-namespaces/>
 
@@ -80,12 +80,12 @@ impl Users {
             File::create(at)?;
         }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-        let tree = open_tree(CWD, source, flags).with_context(|| format!("show {} to the pod", source.display()))?;
+        let tree = open_tree(CWD, source, flags).with_context(|| format!("create an idmapped mount of {}", source.display()))?;
         map(tree.as_fd(), self.namespace.as_fd()).with_context(|| {
             format!("{} is on a file system without idmapped mounts, which a pod with hostUsers: false needs", source.display())
         })?;
         move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
-            .with_context(|| format!("show {} to the pod", source.display()))
+            .with_context(|| format!("create an idmapped mount of {}", source.display()))
     }
 }
 

@@ -1,7 +1,7 @@
-//! Reads a log from where somebody wants it, and goes on where the log goes on.
+//! Reads a log from a given position and follows it across rotations.
 //!
-//! Invariant: what a shim wrote is read once and in order, also where the log is rotated while it is read. A rotated log
-//! is complete as soon as the next one is there: its shim makes that one and writes to no other from then on.
+//! Invariant: everything that a shim wrote is read once and in order, even if the log is rotated meanwhile. A rotated file is
+//! complete as soon as the next one exists, because the shim creates that file and from then on writes only to it.
 
 use std::{
     fs::{File, Metadata},

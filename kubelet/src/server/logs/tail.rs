@@ -1,4 +1,4 @@
-//! The end of a log, found from behind: what is before it may be of any length.
+//! Finds the last lines of a log by reading backwards, so that the log may be of any length.
 
 use std::io::{self, Read, Seek, SeekFrom};
 

@@ -1,11 +1,11 @@
-//! Which transport a client of a command speaks, and the streams of one that speaks SPDY.
+//! Negotiates the transport of an exec or attach session, and collects the streams of an SPDY client.
 
 use std::time::Duration;
 
 use http::HeaderMap;
 use tokio::sync::mpsc;
 
-use super::{Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, Wanted, spdy, websocket};
+use super::{Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions, spdy, websocket};
 
 /// Of SPDY, the best one first. The version before sends plain words for a result, the first one cannot resize.
 const PROTOCOLS: [&str; 3] = ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io"];
@@ -45,7 +45,7 @@ impl Transport {
     }
 
     /// The client, once it has opened what it needs.
-    pub async fn connect(self, connection: Connection, wanted: Wanted) -> Option<Remote> {
+    pub async fn connect(self, connection: Connection, wanted: StreamOptions) -> Option<Remote> {
         match self {
             Self::WebSocket(protocol) => Some(websocket::connect(connection, protocol, wanted).await),
             Self::Spdy(protocol) => {
@@ -70,7 +70,7 @@ struct Streams {
 
 impl Streams {
     /// Waits for the streams that were asked for.
-    async fn collect(mut opened: mpsc::Receiver<spdy::Stream>, protocol: &str, wanted: Wanted) -> Option<Self> {
+    async fn collect(mut opened: mpsc::Receiver<spdy::Stream>, protocol: &str, wanted: StreamOptions) -> Option<Self> {
         let mut streams = Self::default();
         let resizes = wanted.tty && protocol != "v2.channel.k8s.io";
         let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, resizes].into_iter().filter(|wanted| *wanted).count();

@@ -1,8 +1,7 @@
-//! Sessions: commands, attached containers and forwarded ports.
+//! Streaming sessions: exec, attach and port forwarding.
 //!
-//! In: a request that asks for another protocol, WebSocket or SPDY/3.1. Out: the connection, taken over. A transport
-//! turns what the client says into [`Incoming`] and [`Outgoing`] into what the client understands; what happens between
-//! ([`run`]) does not know which transport it is.
+//! A request upgrades its connection to WebSocket or SPDY/3.1. A transport decodes the client's messages into [`Incoming`] and
+//! encodes [`Outgoing`] for the client; the session itself ([`run`]) is independent of the transport.
 
 mod command;
 mod port_channels;
@@ -66,7 +65,7 @@ struct Remote {
 
 /// The streams that a client wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct StreamOptions {
     /// Standard input.
     pub stdin: bool,
     /// Standard output.
@@ -77,7 +76,7 @@ pub struct Wanted {
     pub tty: bool,
 }
 
-impl Wanted {
+impl StreamOptions {
     pub(super) fn of(query: &Query) -> Self {
         let tty = query.is(&["tty"]);
         Self {
@@ -93,7 +92,7 @@ impl Wanted {
 pub type Begin = Box<dyn FnOnce() -> BoxFuture<'static, Result<ExecSession, RuntimeError>> + Send>;
 
 /// Takes a connection over for a session.
-pub fn answer(wanted: Wanted, mut request: Request<RequestBody>, begin: Begin) -> Response<Body> {
+pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: Begin) -> Response<Body> {
     let transport = match command::Transport::choose(request.headers()) {
         Ok(transport) => transport,
         Err(refusal) => return text(StatusCode::BAD_REQUEST, refusal),
@@ -103,7 +102,7 @@ pub fn answer(wanted: Wanted, mut request: Request<RequestBody>, begin: Begin) -
     tokio::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
-            Err(error) => return tracing::debug!(%error, "a session did not come about"),
+            Err(error) => return tracing::debug!(%error, "cannot establish a session"),
         };
         let Some(remote) = transport.connect(upgraded, wanted).await else { return };
         let begun = begin().await;
@@ -243,7 +242,7 @@ async fn run(remote: Remote, session: ExecSession) {
                 Err(open) => *open = false,
             }
         }
-        let exit = exit.await.unwrap_or_else(|_| Err(RuntimeError::NotFound("the end of the command".to_owned())));
+        let exit = exit.await.unwrap_or_else(|_| Err(RuntimeError::NotFound("the command's exit status".to_owned())));
         // Whoever asked may have gone.
         let _ = outgoing.send(Outgoing::Result(result(exit))).await;
     };

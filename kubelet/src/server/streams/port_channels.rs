@@ -1,5 +1,5 @@
-//! Ports forwarded over the channels of a WebSocket: two for each port that the request names, first what is said, then what
-//! went wrong. Both begin with the number of the port.
+//! Port forwarding over WebSocket channels. Each port in the request has two channels, data and then error, and both begin with
+//! the port number.
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};

@@ -1,7 +1,7 @@
-//! Forwarded ports: each connection of the client is a pair of SPDY streams, one for the data, one for an error.
+//! Port forwarding: each client connection is a pair of SPDY streams, one for data and one for an error.
 //!
-//! kubectl 1.31 and later carry SPDY inside WebSocket messages, earlier ones take the connection over for it. Others speak
-//! WebSocket alone, and name the ports in the request ([`port_channels`]).
+//! kubectl 1.31 and later tunnel SPDY in WebSocket messages; earlier versions upgrade the connection to SPDY. Other clients use
+//! plain WebSocket and list the ports in the request ([`port_channels`]).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -93,7 +93,7 @@ pub fn answer(target: Target, query: &Query, mut request: Request<RequestBody>) 
     tokio::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
-            Err(error) => return tracing::debug!(%error, "ports are not forwarded"),
+            Err(error) => return tracing::debug!(%error, "cannot establish a port-forward session"),
         };
         match transport {
             Transport::Spdy => forward(target, spdy::serve(upgraded)).await,
@@ -159,7 +159,7 @@ impl Target {
     /// Joins one port with what a client says and is told; why not, in words for it.
     pub(super) async fn join(&self, port: &str, contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
         let refused = |reason: String| format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid);
-        let number: u16 = port.parse().map_err(|_| refused(format!("{port:?} is no port")))?;
+        let number: u16 = port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
         let connection = self.runtime.connect(&self.sandbox, number).await.map_err(|error| refused(error.to_string()))?;
         copy(connection, contents, output).await;
         Ok(())

@@ -1,8 +1,7 @@
-//! WebSocket: handshakes, the channels of commands, and bytes carried in messages.
+//! WebSocket transport: handshakes, the channels of exec sessions, and byte streams tunnelled in messages (KEP-4006).
 //!
-//! Each message of a command begins with the number of its channel: 0 input, 1 output, 2 errors, 3 the result, 4 the
-//! size of the terminal; 255 (version 5) closes the channel that it names. Before version 4 the result is plain words,
-//! and the variants with base64 send text. KEP-4006.
+//! Each exec message begins with its channel number: 0 stdin, 1 stdout, 2 stderr, 3 the result, 4 the terminal size; 255 (version
+//! 5) closes the channel that it names. Before version 4 the result is plain text. The base64 variants send text messages.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,7 +21,7 @@ use tokio_tungstenite::{
     },
 };
 
-use super::{Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, Wanted, queue};
+use super::{Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, StreamOptions, queue};
 
 const INPUT: u8 = 0;
 const OUTPUT: u8 = 1;
@@ -160,7 +159,7 @@ pub async fn socket_of<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebS
 }
 
 /// The client of a command.
-pub async fn connect<S>(connection: S, protocol: Protocol, wanted: Wanted) -> Remote
+pub async fn connect<S>(connection: S, protocol: Protocol, wanted: StreamOptions) -> Remote
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -257,7 +256,7 @@ mod tests {
     async fn a_client_that_goes_on_talking_hears_the_end() {
         let (near, far) = tokio::io::duplex(1024);
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
-        let remote = connect(near, PROTOCOLS[0], Wanted::default()).await;
+        let remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
         remote.outgoing.send(Outgoing::Result(json!({"status": "Success"}))).await.unwrap();
         drop(remote);
         // More than there is room for between the two.
@@ -272,7 +271,7 @@ mod tests {
     async fn a_client_whose_input_nobody_reads_has_to_wait() {
         let (near, far) = tokio::io::duplex(64 * 1024);
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
-        let mut remote = connect(near, PROTOCOLS[0], Wanted::default()).await;
+        let mut remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
         let flood = async {
             for _ in 0..4 {
                 client.send(Message::binary(vec![INPUT; 1 + (1 << 20)])).await.unwrap();

@@ -1,4 +1,4 @@
-//! The streams of one connection: a task reads, a task writes, each stream has a queue of its own.
+//! Multiplexes the streams of one SPDY connection, with a reader task, a writer task and a queue per stream.
 
 use std::{collections::HashMap, io};
 
@@ -83,7 +83,7 @@ where
         let closed = opened.clone();
         tokio::select! {
             read = read(&mut reader, frames, opened) => if let Err(error) = read {
-                tracing::debug!(%error, "a connection of streams ended");
+                tracing::debug!(%error, "an SPDY connection ended");
             },
             // Nobody listens any more; what is under way goes on by its senders until they are dropped.
             () = closed.closed() => {}

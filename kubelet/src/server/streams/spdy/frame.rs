@@ -1,4 +1,4 @@
-//! Frames of SPDY/3: bytes in, frames out, and back. Pure.
+//! Encodes and decodes SPDY/3 frames. Pure.
 //!
 //! <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>
 

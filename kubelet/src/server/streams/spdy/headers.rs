@@ -1,7 +1,7 @@
-//! Blocks of headers: names and values, compressed with a dictionary that both sides know.
+//! SPDY header blocks: names and values, compressed with a predefined dictionary. Pure.
 //!
-//! One compressed stream runs through all blocks of a connection in one direction. What goes out is stored and not
-//! compressed, which every reader of the format takes; what comes in is inflated. Pure.
+//! In each direction, one zlib stream spans all blocks of a connection. Outgoing blocks use stored (uncompressed) deflate blocks,
+//! which every decoder accepts; incoming blocks are inflated.
 
 use std::{io, sync::LazyLock};
 
@@ -43,7 +43,7 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub type Headers = Vec<(String, String)>;
 
 fn damaged(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("damaged headers: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("malformed headers: {what}"))
 }
 
 /// Reads the blocks of one direction.

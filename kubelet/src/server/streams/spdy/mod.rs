@@ -1,8 +1,8 @@
-//! SPDY/3.1 as Kubernetes' clients speak it for commands and forwarded ports: streams over one connection.
+//! SPDY/3.1 as Kubernetes clients use it for exec and port forwarding: multiple streams over one upgraded connection.
 //!
-//! In: a connection that was taken over. Out: the streams that the client opens, each with its headers, what comes
-//! in on it and a way to answer. No flow control: neither kubectl nor client-go ever waits for a window.
-//! Invariant: what a stream's owner sends goes out in order, and nothing after its end.
+//! Yields the streams that the client opens, each with its headers, its incoming data and a sender. There is no flow control:
+//! neither kubectl nor client-go ever waits for a window.
+//! Invariant: a stream's data is sent in order, and nothing is sent after its end.
 
 mod connection;
 mod frame;

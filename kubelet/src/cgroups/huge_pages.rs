@@ -1,0 +1,73 @@
+//! Huge pages: the pools that are preallocated on the machine, and the limits of the pods that request them.
+//!
+//! <https://kubernetes.io/docs/tasks/manage-hugepages/scheduling-hugepages/>
+
+use std::{collections::BTreeMap, fs, io, path::Path, sync::LazyLock};
+
+use super::{hierarchy::Hierarchies, table::Version};
+
+/// What names of resources begin with; the size of a page follows.
+pub const PREFIX: &str = "hugepages-";
+
+/// Bytes in pages of each size.
+pub type Pages = BTreeMap<u64, u64>;
+
+/// What the node has, as the kubelet found it at its start.
+pub static OF_NODE: LazyLock<Pages> = LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
+
+fn read(folder: &Path) -> Pages {
+    let one = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let kibibytes = name.strip_prefix(PREFIX)?.strip_suffix("kB")?.parse::<u64>().ok()?;
+        let count = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?.trim().parse::<u64>().ok()?;
+        Some((kibibytes * 1024, kibibytes * 1024 * count))
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().filter_map(one).collect()
+}
+
+/// A size in its largest whole unit, each unit with the end that it is given.
+fn in_words(size: u64, end: &str) -> String {
+    let (unit, letter) =
+        [(1 << 30, 'G'), (1 << 20, 'M')].into_iter().find(|(unit, _)| size.is_multiple_of(*unit)).unwrap_or((1024, 'K'));
+    format!("{}{letter}{end}", size / unit)
+}
+
+/// The resource that stands for pages of a size, such as `hugepages-2Mi`.
+pub fn resource(size: u64) -> String {
+    format!("{PREFIX}{}", in_words(size, "i"))
+}
+
+impl Hierarchies {
+    /// Lets a group use so much of what the node has, and nothing of other sizes.
+    pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
+        let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
+        let Some(folder) = self.folder("hugetlb", path) else { return Ok(()) };
+        for size in OF_NODE.iter().filter(|(_, all)| **all > 0).map(|(size, _)| size) {
+            let file = folder.join(format!("hugetlb.{}.{file}", in_words(*size, "B")));
+            // Where nobody counts them, nobody is held back.
+            if file.exists() {
+                fs::write(file, wanted.get(size).copied().unwrap_or(0).to_string())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn what_was_set_aside_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, count) in [("hugepages-2048kB", "3\n"), ("hugepages-1048576kB", "0\n"), ("hugepages-64kB", "1\n")] {
+            fs::create_dir(folder.path().join(name)).unwrap();
+            fs::write(folder.path().join(name).join("nr_hugepages"), count).unwrap();
+        }
+        let found: Vec<_> = read(folder.path()).into_iter().map(|(size, bytes)| (resource(size), bytes)).collect();
+        let wanted = [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
+        assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
+        assert_eq!([2 << 20, 1 << 30].map(|size| in_words(size, "B")), ["2MB", "1GB"], "as files of groups have it");
+    }
+}

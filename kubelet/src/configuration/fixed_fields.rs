@@ -1,0 +1,183 @@
+//! `KubeletConfiguration` fields whose behaviour is fixed in this kubelet. Pure.
+//!
+//! A file written by kubeadm or by a running kubelet lists every field, most with their defaults. Such a file is accepted: a
+//! field that this kubelet does not implement may be empty or have the value that matches its behaviour. Any other value is
+//! rejected with the field's name.
+
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use serde_norway::{Mapping, Value};
+
+/// Paths of fields, and the values that change nothing; the first is told to whoever wants another.
+const SETTLED: &[(&str, &[&str])] = &[
+    ("address", &["0.0.0.0"]),
+    ("authentication.anonymous.enabled", &["false"]),
+    ("authentication.webhook.cacheTTL", &["2m0s"]),
+    ("authentication.webhook.enabled", &["true"]),
+    ("authorization.mode", &["Webhook"]),
+    ("authorization.webhook.cacheAuthorizedTTL", &["5m0s"]),
+    ("authorization.webhook.cacheUnauthorizedTTL", &["30s"]),
+    // Who makes groups and who runs containers is one program here, so that they always agree.
+    ("cgroupDriver", &["cgroupfs", "systemd"]),
+    ("cgroupRoot", &["/"]),
+    ("cgroupsPerQOS", &["true"]),
+    ("configMapAndSecretChangeDetectionStrategy", &["Watch"]),
+    ("containerLogMaxWorkers", &["1"]),
+    ("containerRuntimeEndpoint", &[]),
+    ("contentType", &["application/vnd.kubernetes.protobuf"]),
+    ("cpuCFSQuota", &["true"]),
+    ("cpuCFSQuotaPeriod", &["100ms"]),
+    ("cpuManagerReconcilePeriod", &["10s"]),
+    ("enableContentionProfiling", &["false"]),
+    ("enableControllerAttachDetach", &["true"]),
+    ("enableDebugFlagsHandler", &["true"]),
+    ("enableDebuggingHandlers", &["true"]),
+    ("enableProfilingHandler", &["true"]),
+    ("enableServer", &["true"]),
+    ("enforceNodeAllocatable", &["pods"]),
+    ("eventBurst", &["100", "0"]),
+    ("eventRecordQPS", &["50"]),
+    // Both versions of control groups are known.
+    ("failCgroupV1", &["false", "true"]),
+    ("failSwapOn", &["false"]),
+    ("fileCheckFrequency", &["20s"]),
+    ("hairpinMode", &["promiscuous-bridge", "hairpin-veth"]),
+    ("healthzBindAddress", &["127.0.0.1"]),
+    ("healthzPort", &["10248"]),
+    ("httpCheckFrequency", &["20s"]),
+    ("imageServiceEndpoint", &[]),
+    ("iptablesDropBit", &["15"]),
+    ("iptablesMasqueradeBit", &["14"]),
+    ("kernelMemcgNotification", &["false"]),
+    ("kubeAPIBurst", &["100", "0"]),
+    ("kubeAPIQPS", &["50"]),
+    ("kubeReservedCgroup", &[]),
+    ("kubeletCgroups", &[]),
+    ("localStorageCapacityIsolation", &["true"]),
+    ("logging.flushFrequency", &["5s", "0", "5000000000"]),
+    ("logging.format", &["text"]),
+    ("logging.options.json.infoBufferSize", &["0"]),
+    ("logging.options.json.splitStream", &["false"]),
+    ("logging.options.text.infoBufferSize", &["0"]),
+    ("logging.options.text.splitStream", &["false"]),
+    ("logging.verbosity", &["0"]),
+    ("logging.vmodule", &[]),
+    ("makeIPTablesUtilChains", &["true"]),
+    ("maxOpenFiles", &["1000000", "0"]),
+    ("memoryReservationPolicy", &["None"]),
+    ("memoryThrottlingFactor", &["0.9"]),
+    ("nodeLeaseDurationSeconds", &["40", "0"]),
+    ("nodeStatusMaxImages", &["50"]),
+    ("nodeStatusReportFrequency", &["5m0s"]),
+    ("nodeStatusUpdateFrequency", &["10s"]),
+    ("oomScoreAdj", &["-999"]),
+    ("podCIDR", &[]),
+    ("podsPerCore", &["0"]),
+    ("port", &["10250", "0"]),
+    ("providerID", &[]),
+    ("qosReserved", &[]),
+    ("readOnlyPort", &["0"]),
+    ("registerNode", &["true"]),
+    ("registerWithTaints", &[]),
+    ("registryBurst", &["10", "0"]),
+    ("registryPullQPS", &["5"]),
+    // kubeadm always wants it. Whoever made the node's certificate renews it.
+    ("rotateCertificates", &["false", "true"]),
+    ("runOnce", &["false"]),
+    ("runtimeRequestTimeout", &["2m0s"]),
+    ("serverTLSBootstrap", &["false"]),
+    ("showHiddenMetricsForVersion", &[]),
+    ("staticPodURL", &[]),
+    ("staticPodURLHeader", &[]),
+    ("streamingConnectionIdleTimeout", &["4h0m0s"]),
+    ("syncFrequency", &["1m0s"]),
+    ("systemCgroups", &[]),
+    ("systemReservedCgroup", &[]),
+    ("tlsCertFile", &[]),
+    ("tlsCipherSuites", &[]),
+    ("tlsCurvePreferences", &[]),
+    ("tlsMinVersion", &["VersionTLS12"]),
+    ("tlsPrivateKeyFile", &[]),
+    ("tracing", &[]),
+    ("userNamespaces.idsPerPod", &["65536"]),
+    ("volumePluginDir", &["/usr/libexec/kubernetes/kubelet-plugins/volume/exec/"]),
+    ("volumeStatsAggPeriod", &["1m0s"]),
+];
+/// May say anything: TLS is spoken with forward secrecy and authenticated ciphers alone, as such lists want it.
+const CIPHERS: &str = "tlsCipherSuites";
+/// Those of them that are lists.
+const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
+
+/// The settled fields with their values, as a running kubelet tells them. Those without one are left out.
+pub fn told() -> serde_json::Map<String, serde_json::Value> {
+    let mut told = serde_json::json!({});
+    for (path, values) in SETTLED {
+        let value = values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
+        let Some(value) = value else { continue };
+        let place = path.split('.').fold(&mut told, |place, name| &mut place[name]);
+        *place = if LISTS.contains(path) { serde_json::json!([value]) } else { value };
+    }
+    told.as_object_mut().map(std::mem::take).unwrap_or_default()
+}
+
+/// What a file says in vain, as sentences. `obeyed` are the fields that are read elsewhere.
+pub fn in_vain(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
+    let mut found = Vec::new();
+    look("", file, Some(obeyed), &mut found);
+    found
+}
+
+fn look(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: &mut Vec<String>) {
+    for (name, value) in fields {
+        let path = format!("{group}{}", in_words(name));
+        let inside = obeyed.and_then(|obeyed| obeyed.get(name));
+        let is_group = inside.and_then(Value::as_mapping).is_some_and(|inside| !inside.is_empty())
+            || SETTLED.iter().any(|(known, _)| known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.')));
+        let why = match (value, SETTLED.iter().find(|(known, _)| *known == path)) {
+            (Value::Mapping(fields), _) if is_group => {
+                look(&format!("{path}."), fields, inside.and_then(Value::as_mapping), found);
+                continue;
+            }
+            (Value::Null, _) if is_group => continue,
+            _ if inside.is_some() || path == CIPHERS => continue,
+            (_, Some((_, settled))) if says_nothing(value) || settled.iter().any(|settled| is_same(value, settled)) => continue,
+            (_, Some((_, [only, ..]))) => format!("this kubelet supports only {only}"),
+            (_, Some(_)) => "this kubelet does not support this field".to_owned(),
+            (_, None) => "unknown field".to_owned(),
+        };
+        found.push(format!("{path} {:?}: {why}", in_words(value)));
+    }
+}
+
+fn in_words(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Sequence(values) => values.iter().map(in_words).collect::<Vec<_>>().join(","),
+        other => serde_norway::to_string(other).unwrap_or_default().trim_end().to_owned(),
+    }
+}
+
+/// Go leaves out nothing that is a struct: a span of no time stands for the default, as empty text does.
+fn says_nothing(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty() || span(text) == Some(Duration::ZERO),
+        Value::Sequence(values) => values.is_empty(),
+        Value::Mapping(fields) => fields.is_empty(),
+        _ => false,
+    }
+}
+
+fn is_same(value: &Value, settled: &str) -> bool {
+    let text = in_words(value);
+    text == settled || span(&text).is_some_and(|one| span(settled) == Some(one))
+}
+
+/// A span as Go writes it, such as `1m30s`.
+pub fn span(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    text.parse::<SignedDuration>().ok().and_then(|span| Duration::try_from(span).ok())
+}

@@ -1,0 +1,128 @@
+//! CPU topology, and the topology-aware choice of CPUs. Pure except for [`read`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
+
+use crate::topology_manager::numa::Node;
+
+/// Numbers of processors.
+pub type Set = BTreeSet<u32>;
+
+/// One processor and where it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cpu {
+    /// Its number.
+    pub id: u32,
+    /// Its core, whose other threads share everything with it.
+    pub core: (u32, u32),
+    /// The memory node that is nearest to it.
+    pub node: u32,
+}
+
+/// The processors that this process may run on. One of which nothing is known is a core of its own.
+pub fn read(machine: &[Node]) -> Vec<Cpu> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
+    let place = |id: u32, what: &str| {
+        let text = fs::read_to_string(format!("/sys/devices/system/cpu/cpu{id}/topology/{what}")).ok()?;
+        text.trim().parse().ok()
+    };
+    let cpu = |id| Cpu {
+        id,
+        core: (place(id, "physical_package_id").unwrap_or(0), place(id, "core_id").unwrap_or(id)),
+        node: machine.iter().find(|node| node.cpus.contains(&id)).map_or(0, |node| node.id),
+    };
+    parse(allowed).into_iter().map(cpu).collect()
+}
+
+/// Reads a list such as `0,2-3`.
+pub fn parse(list: &str) -> Set {
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.trim().parse::<u32>().ok()?..=last.trim().parse::<u32>().ok()?)
+    };
+    list.split(',').filter_map(range).flatten().collect()
+}
+
+/// Writes such a list.
+pub fn list(set: &Set) -> String {
+    let mut ranges: Vec<(u32, u32)> = Vec::new();
+    for id in set {
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == *id => *last = *id,
+            _ => ranges.push((*id, *id)),
+        }
+    }
+    let text = |(first, last): (u32, u32)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    ranges.into_iter().map(text).collect::<Vec<_>>().join(",")
+}
+
+/// Processors that a core has.
+pub fn threads(all: &[Cpu]) -> usize {
+    let cores: BTreeSet<_> = all.iter().map(|cpu| cpu.core).collect();
+    all.len().checked_div(cores.len()).unwrap_or(1).max(1)
+}
+
+/// Those of the free processors whose whole core is free.
+pub fn whole_cores(all: &[Cpu], free: &Set) -> Set {
+    let is_whole = |core| all.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
+    all.iter().filter(|cpu| is_whole(cpu.core)).map(|cpu| cpu.id).collect()
+}
+
+/// So many of the free processors: whole sockets, then whole nodes, then whole cores, then threads of cores that are used already, so that as few
+/// neighbours as possible are disturbed. `None` where there are too few.
+pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
+    if free.len() < count {
+        return None;
+    }
+    let mut chosen = Set::new();
+    type Group = (u32, Option<u32>);
+    let groups: [fn(&Cpu) -> Group; 3] = [|cpu| (cpu.core.0, None), |cpu| (cpu.node, None), |cpu| (cpu.core.0, Some(cpu.core.1))];
+    for group in groups {
+        let mut members: BTreeMap<_, Set> = BTreeMap::new();
+        for cpu in all {
+            members.entry(group(cpu)).or_default().insert(cpu.id);
+        }
+        for whole in members.into_values().filter(|members| members.iter().all(|id| free.contains(id))) {
+            if whole.len() <= count - chosen.len() && whole.is_disjoint(&chosen) {
+                chosen.extend(whole);
+            }
+        }
+    }
+    let left = |core| all.iter().filter(|cpu| cpu.core == core && free.contains(&cpu.id) && !chosen.contains(&cpu.id)).count();
+    let mut single: Vec<_> = all
+        .iter()
+        .filter(|cpu| free.contains(&cpu.id) && !chosen.contains(&cpu.id))
+        .map(|cpu| (left(cpu.core), cpu.id))
+        .collect();
+    single.sort_unstable();
+    let missing = count - chosen.len();
+    chosen.extend(single.into_iter().take(missing).map(|(_, id)| id));
+    Some(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_as_the_kernel_has_them() {
+        assert_eq!(list(&parse("0,2-4, 7\n")), "0,2-4,7");
+        assert_eq!(list(&parse("")), "");
+    }
+
+    #[test]
+    fn what_lies_together_is_taken_together() {
+        // Two sockets of two cores of two threads: 0 and 4 are one core.
+        let all: Vec<Cpu> = (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
+        let choose = |free: &str, count| choose(&all, &parse(free), count).map(|set| list(&set));
+        assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "a socket");
+        assert_eq!(choose("1-7", 2).as_deref(), Some("1,5"), "a core, and not half of one");
+        assert_eq!(choose("1-7", 1).as_deref(), Some("4"), "the rest of a core that is used");
+        assert_eq!(choose("1-7", 5).as_deref(), Some("2-4,6-7"), "a socket, and the rest of a core");
+        assert_eq!(choose("1-3", 4), None);
+        assert_eq!((threads(&all), list(&whole_cores(&all, &parse("1-6")))), (2, "1-2,5-6".to_owned()));
+    }
+}

@@ -1,0 +1,325 @@
+//! The parameters that a CSI driver receives about a volume and the pod that uses it. Pure.
+//!
+//! <https://kubernetes-csi.github.io/docs/pod-info.html>
+//! <https://kubernetes-csi.github.io/docs/support-fsgroup.html>
+
+use std::collections::HashMap;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, SecretReference, Volume};
+use kontiki_api::attachment::{attachment_name, volume_name};
+use kontiki_proto::csi::{
+    VolumeCapability,
+    node_service_capability::rpc,
+    volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode},
+};
+use serde::Deserialize;
+use sha2::{Digest, Sha256};
+
+use super::{Driver, expansion::Growth};
+use crate::{
+    pods::model,
+    volumes::{Fault, Step},
+};
+
+/// Namespace and name of a Secret.
+pub type SecretName = (String, String);
+
+/// A volume as a pod wants it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VolumeSpec {
+    /// The driver.
+    pub driver: String,
+    /// The driver's name for the volume.
+    pub handle: String,
+    /// Name of the PersistentVolume, or of the pod's own volume.
+    pub name: String,
+    /// File system; the driver's choice where empty.
+    pub fs_type: String,
+    /// What the driver said of the volume when it made it, or the pod says.
+    pub attributes: HashMap<String, String>,
+    /// Options of the mount.
+    pub mount_options: Vec<String>,
+    /// Ways in which the volume may be mounted.
+    pub access_modes: Vec<String>,
+    /// Whether the pod only reads.
+    pub read_only: bool,
+    /// Whether the volume lives and dies with the pod.
+    pub is_ephemeral: bool,
+    /// Whether containers see a device, not files.
+    pub is_block: bool,
+    /// What the driver needs to make the volume usable.
+    pub stage_secret: Option<SecretName>,
+    /// What it needs to show it to a pod.
+    pub publish_secret: Option<SecretName>,
+    /// What it needs to let it grow.
+    pub expand_secret: Option<SecretName>,
+    /// What the volume's claim waits for.
+    pub growth: Option<Growth>,
+}
+
+/// What a CSIDriver object says.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct DriverSpec {
+    /// Whether volumes have to be attached to the node first; true where absent.
+    pub attach_required: Option<bool>,
+    /// Whether the driver wants to know for whom a volume is.
+    pub pod_info_on_mount: bool,
+    /// Which volumes it is for: `Persistent` ones, or `Ephemeral` ones that pods describe. The API always says it; none where
+    /// there is no such object.
+    pub volume_lifecycle_modes: Vec<String>,
+    /// `ReadWriteOnceWithFSType`, `File` or `None`.
+    pub fs_group_policy: String,
+    /// Whether volumes are published again and again.
+    pub requires_republish: bool,
+    /// Tokens of the pod's service account that the driver wants.
+    pub token_requests: Vec<TokenRequest>,
+    /// Whether it gets these among the secrets.
+    pub service_account_token_in_secrets: bool,
+    /// How often the driver is asked how many volumes the node can have; never where 0.
+    pub node_allocatable_update_period_seconds: u64,
+}
+
+/// A token that a driver wants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct TokenRequest {
+    /// Whom it is for; the API server where empty.
+    pub audience: String,
+    /// How long it is good.
+    pub expiration_seconds: Option<i64>,
+}
+
+fn named(reference: Option<&SecretReference>) -> Option<SecretName> {
+    let reference = reference?;
+    Some((reference.namespace.clone().unwrap_or_default(), reference.name.clone().unwrap_or_default()))
+}
+
+impl VolumeSpec {
+    /// A PersistentVolume; `None` where it is no driver's.
+    pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
+        let spec = volume.spec.as_ref()?;
+        let source = spec.csi.as_ref()?;
+        Some(Self {
+            driver: source.driver.clone(),
+            handle: source.volume_handle.clone(),
+            name: volume.metadata.name.clone().unwrap_or_default(),
+            fs_type: source.fs_type.clone().unwrap_or_default(),
+            attributes: source.volume_attributes.clone().unwrap_or_default().into_iter().collect(),
+            mount_options: spec.mount_options.clone().unwrap_or_default(),
+            access_modes: spec.access_modes.clone().unwrap_or_default(),
+            read_only,
+            is_ephemeral: false,
+            is_block: spec.volume_mode.as_deref() == Some("Block"),
+            stage_secret: named(source.node_stage_secret_ref.as_ref()),
+            publish_secret: named(source.node_publish_secret_ref.as_ref()),
+            expand_secret: named(source.node_expand_secret_ref.as_ref()),
+            growth: None,
+        })
+    }
+
+    /// A volume that the pod itself describes; `None` where it is no driver's.
+    pub fn inline(pod: &Pod, volume: &Volume) -> Option<Self> {
+        let source = volume.csi.as_ref()?;
+        let secret = source.node_publish_secret_ref.as_ref();
+        Some(Self {
+            driver: source.driver.clone(),
+            handle: format!("csi-{}", hex::encode(Sha256::digest(format!("{}{}", model::uid(pod), volume.name)))),
+            name: volume.name.clone(),
+            fs_type: source.fs_type.clone().unwrap_or_default(),
+            attributes: source.volume_attributes.clone().unwrap_or_default().into_iter().collect(),
+            read_only: source.read_only.unwrap_or(false),
+            is_ephemeral: true,
+            publish_secret: secret.map(|secret| (model::namespace(pod).to_owned(), secret.name.clone())),
+            ..Self::default()
+        })
+    }
+
+    /// `Ephemeral` or `Persistent`.
+    pub fn lifecycle_mode(&self) -> &'static str {
+        if self.is_ephemeral { "Ephemeral" } else { "Persistent" }
+    }
+
+    /// Why its driver is not for such a volume: what a pod describes itself no administrator has looked at.
+    pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
+        let (mode, driver, modes) = (self.lifecycle_mode(), &self.driver, &spec.volume_lifecycle_modes);
+        let is_allowed = if modes.is_empty() { !self.is_ephemeral } else { modes.iter().any(|allowed| allowed == mode) };
+        let reason = if modes.is_empty() {
+            "no CSIDriver object".to_owned()
+        } else {
+            format!("only supports [\"{}\"]", modes.join("\" \""))
+        };
+        (!is_allowed).then(|| format!("volume mode \"{mode}\" not supported by driver {driver} ({reason})"))
+    }
+
+    /// That its driver is not there.
+    pub fn without_driver(&self, error: &str) -> Fault {
+        let (step, what) = if self.is_ephemeral {
+            (Step::Show, "mounter.SetUpAt failed to get CSI client")
+        } else {
+            (Step::Stage, "attacher.MountDevice failed to create newCsiDriverClient")
+        };
+        step.failed(format!("kubernetes.io/csi: {what}: {error}"))
+    }
+
+    /// Its name in the node's status.
+    pub fn unique_name(&self) -> String {
+        volume_name(&self.driver, &self.handle)
+    }
+
+    /// Name of its VolumeAttachment.
+    pub fn attachment(&self, node: &str) -> String {
+        attachment_name(&self.driver, &self.handle, node)
+    }
+
+    /// How it is to be mounted; `group` where the driver sees to the files' group.
+    pub fn capability(&self, driver: &Driver, group: Option<u32>) -> VolumeCapability {
+        let tells_pods_apart = driver.can(rpc::Type::SingleNodeMultiWriter);
+        let files = || MountVolume {
+            fs_type: self.fs_type.clone(),
+            mount_flags: self.mount_options.clone(),
+            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+        };
+        let access = if self.is_block { AccessType::Block(BlockVolume {}) } else { AccessType::Mount(files()) };
+        VolumeCapability {
+            access_mode: Some(AccessMode { mode: mode(self.access_modes.first(), tells_pods_apart).into() }),
+            access_type: Some(access),
+        }
+    }
+
+    /// Whether the kubelet gives the files to the pod's group.
+    pub fn is_given_to_group(&self, spec: &DriverSpec) -> bool {
+        let is_once = self.is_ephemeral || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+        match spec.fs_group_policy.as_str() {
+            _ if self.read_only || self.is_block => false,
+            "None" => false,
+            "File" => true,
+            _ => !self.fs_type.is_empty() && is_once,
+        }
+    }
+
+    /// What the driver is told beside the volume's own attributes, if it wants to know.
+    pub fn pod_information(&self, pod: &Pod, spec: &DriverSpec) -> HashMap<String, String> {
+        if !spec.pod_info_on_mount {
+            return HashMap::new();
+        }
+        let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or_default();
+        let told = [
+            ("pod.name", model::name(pod)),
+            ("pod.namespace", model::namespace(pod)),
+            ("pod.uid", model::uid(pod)),
+            ("serviceAccount.name", account),
+            ("ephemeral", if self.is_ephemeral { "true" } else { "false" }),
+        ];
+        told.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned())).collect()
+    }
+}
+
+/// Drivers that tell pods of one node apart know two modes more.
+fn mode(access_mode: Option<&String>, tells_pods_apart: bool) -> Mode {
+    match (access_mode.map_or("ReadWriteOnce", String::as_str), tells_pods_apart) {
+        ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
+        ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
+        ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
+        (_, true) => Mode::SingleNodeMultiWriter,
+        (_, false) => Mode::SingleNodeWriter,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod() -> Pod {
+        let metadata = json!({"name": "p", "namespace": "n", "uid": "u"});
+        serde_json::from_value(json!({"metadata": metadata, "spec": {"containers": [], "serviceAccountName": "a"}})).unwrap()
+    }
+
+    #[test]
+    fn a_volume_is_described_by_whoever_made_it() {
+        let source = json!({
+            "driver": "d", "volumeHandle": "h", "fsType": "ext4", "volumeAttributes": {"k": "v"},
+            "nodeStageSecretRef": {"name": "s", "namespace": "m"},
+        });
+        let spec = json!({"csi": source, "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]});
+        let volume = serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
+        let wanted = VolumeSpec::persistent(&volume, true).unwrap();
+        assert_eq!((wanted.name.as_str(), wanted.unique_name().as_str()), ("pv", "kubernetes.io/csi/d^h"));
+        assert_eq!(wanted.stage_secret, Some(("m".to_owned(), "s".to_owned())));
+        assert!(wanted.read_only && !wanted.is_ephemeral && wanted.attributes["k"] == "v");
+        let inline = json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s"}}});
+        let wanted = VolumeSpec::inline(&pod(), &serde_json::from_value(inline).unwrap()).unwrap();
+        assert_eq!(wanted.publish_secret, Some(("n".to_owned(), "s".to_owned())));
+        // `printf uv | sha256sum`
+        assert!(wanted.is_ephemeral && wanted.handle == "csi-e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9");
+        let path = serde_json::from_value(json!({"spec": {"hostPath": {"path": "/a"}}})).unwrap();
+        assert_eq!(VolumeSpec::persistent(&path, false), None);
+    }
+
+    #[test]
+    fn modes_in_the_drivers_terms() {
+        let mode = |name: &str, apart| mode(Some(&name.to_owned()), apart);
+        assert_eq!(mode("ReadWriteOnce", false), Mode::SingleNodeWriter);
+        assert_eq!(mode("ReadWriteOnce", true), Mode::SingleNodeMultiWriter);
+        assert_eq!(mode("ReadWriteOncePod", true), Mode::SingleNodeSingleWriter);
+        assert_eq!(mode("ReadWriteMany", true), Mode::MultiNodeMultiWriter);
+        assert_eq!(mode("ReadOnlyMany", false), Mode::MultiNodeReaderOnly);
+    }
+
+    #[test]
+    fn files_are_given_to_the_group_as_the_driver_says() {
+        let spec = |policy: &str| DriverSpec { fs_group_policy: policy.to_owned(), ..DriverSpec::default() };
+        let with = |fs_type: &str, mode: &str, read_only| VolumeSpec {
+            fs_type: fs_type.to_owned(),
+            access_modes: vec![mode.to_owned()],
+            read_only,
+            ..VolumeSpec::default()
+        };
+        for (policy, fs_type, mode, read_only, given) in [
+            ("", "ext4", "ReadWriteOnce", false, true),
+            ("ReadWriteOnceWithFSType", "", "ReadWriteOnce", false, false),
+            ("ReadWriteOnceWithFSType", "ext4", "ReadWriteMany", false, false),
+            ("File", "", "ReadWriteMany", false, true),
+            ("File", "", "ReadWriteMany", true, false),
+            ("None", "ext4", "ReadWriteOnce", false, false),
+        ] {
+            assert_eq!(with(fs_type, mode, read_only).is_given_to_group(&spec(policy)), given, "{policy} {fs_type} {mode}");
+        }
+    }
+
+    #[test]
+    fn a_driver_is_only_used_for_the_volumes_that_it_is_for() {
+        let refusal = |modes: &[&str], is_ephemeral| {
+            let volume_lifecycle_modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
+            let wanted = VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
+            wanted.refusal(&DriverSpec { volume_lifecycle_modes, ..DriverSpec::default() }).unwrap_or_default()
+        };
+        for (modes, is_ephemeral) in [(&[][..], false), (&["Persistent"], false), (&["Persistent", "Ephemeral"], true)] {
+            assert_eq!(refusal(modes, is_ephemeral), "", "{modes:?}");
+        }
+        let words = "volume mode \"Ephemeral\" not supported by driver d";
+        assert_eq!(refusal(&[], true), format!("{words} (no CSIDriver object)"));
+        assert_eq!(refusal(&["Persistent"], true), format!("{words} (only supports [\"Persistent\"])"));
+        assert!(refusal(&["Ephemeral"], false).contains("\"Persistent\" not supported"));
+    }
+
+    #[test]
+    fn a_driver_hears_of_the_pod_if_it_wants_to() {
+        let wanted = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
+        assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
+        let told = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
+        assert_eq!((told["csi.storage.k8s.io/pod.uid"].as_str(), told["csi.storage.k8s.io/ephemeral"].as_str()), ("u", "true"));
+    }
+
+    #[test]
+    fn a_volume_that_a_pod_describes_is_given_to_its_group() {
+        let is_given = |fs_type: &str| {
+            let volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}})).unwrap();
+            VolumeSpec::inline(&pod(), &volume).unwrap().is_given_to_group(&DriverSpec::default())
+        };
+        assert!(is_given("ext4") && !is_given(""));
+    }
+}

@@ -1,0 +1,87 @@
+//! Reports claimed devices in the pod's status and in the PodResources API.
+
+use std::path::PathBuf;
+
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+use kontiki_proto::podresources::{CdiDevice, ClaimResource, DynamicResource};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    Claims, claim_names,
+    records::{Device, Prepared},
+    wanted,
+};
+use crate::pods::model;
+
+impl Claims {
+    /// Adds to a pod's status how the claimed devices of its containers are.
+    pub fn add_health_to_status(&self, pod: &Pod, status: &mut Value) {
+        let Ok(names) = claim_names(pod) else { return };
+        let prepared = self.prepared.lock();
+        for container in status["containerStatuses"].as_array_mut().into_iter().flatten() {
+            let spec = model::container(pod, container["name"].as_str().unwrap_or_default());
+            let claims = spec.as_ref().and_then(|spec| spec.resources.as_ref()?.claims.as_deref()).unwrap_or_default();
+            for one in claims {
+                let claim = names.get(&one.name).and_then(|name| find(prepared.values(), pod, name));
+                let request = one.request.as_deref();
+                let devices = claim.into_iter().flat_map(Prepared::devices);
+                let meant = devices.filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
+                let mut resources: Vec<Value> = Vec::new();
+                for told in meant.map(|(driver, device)| self.state_of(driver, device)) {
+                    // Devices may have a name in common, under which the runtime finds them.
+                    if !resources.iter().any(|known| known["resourceID"] == told["resourceID"]) {
+                        resources.push(told);
+                    }
+                }
+                if resources.is_empty() {
+                    continue;
+                }
+                let name = request.map_or_else(|| one.name.clone(), |request| format!("{}/{request}", one.name));
+                let told = json!({ "name": format!("claim:{name}"), "resources": resources });
+                match container["allocatedResourcesStatus"].as_array_mut() {
+                    Some(others) => others.push(told),
+                    None => container["allocatedResourcesStatus"] = json!([told]),
+                }
+            }
+        }
+    }
+
+    fn state_of(&self, driver: &str, device: &Device) -> Value {
+        let endpoints: Vec<PathBuf> =
+            self.drivers.lock().get(driver).into_iter().flatten().map(|driver| driver.endpoint.clone()).collect();
+        let (state, message) = self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
+        let id = device.cdi.first().cloned().unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.name));
+        let mut told = json!({ "resourceID": id, "health": state });
+        if let Some(message) = message {
+            told["message"] = message.into();
+        }
+        told
+    }
+
+    /// Claims that a container uses, with all their devices.
+    pub fn held_by(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<DynamicResource> {
+        let prepared = self.prepared.lock();
+        let mut names: Vec<String> = wanted(pod, spec).unwrap_or_default().into_iter().map(|(name, _)| name).collect();
+        names.sort();
+        names.dedup();
+        let device = |(driver, device): (&String, &Device)| ClaimResource {
+            cdi_devices: device.cdi.iter().map(|name| CdiDevice { name: name.clone() }).collect(),
+            driver_name: driver.clone(),
+            pool_name: device.pool.clone(),
+            device_name: device.name.clone(),
+            share_id: device.share.clone(),
+        };
+        let claims = names.iter().filter_map(|name| find(prepared.values(), pod, name));
+        let claim = |claim: &Prepared| DynamicResource {
+            claim_name: claim.name.clone(),
+            claim_namespace: claim.namespace.clone(),
+            claim_resources: claim.devices().map(device).collect(),
+        };
+        claims.map(claim).collect()
+    }
+}
+
+fn find<'a>(mut all: impl Iterator<Item = &'a Prepared>, pod: &Pod, name: &str) -> Option<&'a Prepared> {
+    all.find(|claim| claim.has_name(model::namespace(pod), name))
+}

@@ -1,0 +1,182 @@
+//! Evaluates eviction thresholds. Pure: from the settings, the measurements and the time, it computes the pressure conditions and
+//! the shortages that require an eviction.
+//!
+//! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#eviction-thresholds>
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use jiff::Timestamp;
+
+use super::thresholds::{Measures, Signal, ThresholdValue, Thresholds};
+use crate::health::Pressure;
+
+/// When pods must go.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// The least that must be left at any time.
+    pub hard: Thresholds,
+    /// The least that must be left again within a time.
+    pub soft: BTreeMap<Signal, (ThresholdValue, Duration)>,
+    /// What must be left beyond a threshold before nobody goes for it any more.
+    pub reclaim: Thresholds,
+    /// Time for the containers of a pod that goes for a soft threshold, at most.
+    pub grace_max: Duration,
+    /// How long a pressure lasts beyond its shortage.
+    pub transition: Duration,
+}
+
+/// A threshold that is met.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// Of what.
+    pub signal: Signal,
+    /// Whether the threshold is a soft one.
+    pub is_soft: bool,
+    /// What must be left.
+    pub least: u64,
+    /// What is left.
+    pub available: u64,
+}
+
+/// A threshold: its signal, and whether it is a soft one.
+type Threshold = (Signal, bool);
+
+impl Policy {
+    /// All thresholds that are met, however long.
+    pub fn shortages(&self, measures: &Measures) -> Vec<Shortage> {
+        self.shortages_beyond(measures, &BTreeSet::new())
+    }
+
+    /// Likewise; of what pods went for lately, more must be left.
+    fn shortages_beyond(&self, measures: &Measures, unresolved: &BTreeSet<Threshold>) -> Vec<Shortage> {
+        // What the node must have left, its pods must have left of their part: the kernel would choose whom it kills.
+        let of_pods = self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
+        let of_pods = of_pods.map(|least| (Signal::PodMemory, false, *least));
+        let hard = self.hard.iter().map(|(signal, least)| (*signal, false, *least)).chain(of_pods);
+        let soft = self.soft.iter().map(|(signal, (least, _))| (*signal, true, *least));
+        let one = |(signal, is_soft, least): (Signal, bool, ThresholdValue)| {
+            let measure = measures.get(&signal).filter(|measure| measure.capacity > 0)?;
+            let (least, available) = (least.of(measure.capacity), measure.available);
+            let of_node = if signal == Signal::PodMemory { Signal::Memory } else { signal };
+            let more = self
+                .reclaim
+                .get(&signal)
+                .or_else(|| self.reclaim.get(&of_node))
+                .filter(|_| unresolved.contains(&(signal, is_soft)));
+            let wanted = least.saturating_add(more.map_or(0, |more| more.of(measure.capacity)));
+            (available < wanted).then_some(Shortage { signal, is_soft, least, available })
+        };
+        let mut met: Vec<_> = hard.chain(soft).filter_map(one).collect();
+        met.sort_by_key(|shortage| (shortage.signal, shortage.is_soft));
+        met
+    }
+
+    /// How long a threshold may be met.
+    fn patience(&self, (signal, is_soft): Threshold) -> Duration {
+        self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, patience)| *patience)
+    }
+}
+
+/// What was seen before.
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
+    /// When each pressure was last there.
+    pressures: BTreeMap<Pressure, Timestamp>,
+    /// Since when thresholds are met.
+    since: BTreeMap<Threshold, Timestamp>,
+    /// Those that pods had to go for when they were last looked at.
+    unresolved: BTreeSet<Threshold>,
+}
+
+impl Seen {
+    /// Pressures that are there, or were a moment ago, so that a node does not flap; and shortages that pods must go for now.
+    pub fn evaluate(&mut self, policy: &Policy, measures: &Measures, now: Timestamp) -> (BTreeSet<Pressure>, Vec<Shortage>) {
+        let passed = |since: &Timestamp| Duration::try_from(now.duration_since(*since)).unwrap_or_default();
+        let mut met = policy.shortages_beyond(measures, &self.unresolved);
+        self.pressures.extend(met.iter().map(|shortage| (shortage.signal.pressure(), now)));
+        self.pressures.retain(|_, at| passed(at) <= policy.transition);
+        let thresholds = met.iter().map(|shortage| (shortage.signal, shortage.is_soft));
+        self.since = thresholds.map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now))).collect();
+        self.unresolved =
+            self.since.iter().filter(|(one, since)| passed(since) >= policy.patience(**one)).map(|(one, _)| *one).collect();
+        met.retain(|shortage| self.unresolved.contains(&(shortage.signal, shortage.is_soft)));
+        (self.pressures.keys().copied().collect(), met)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::thresholds::Measure, *};
+
+    fn policy() -> Policy {
+        Policy {
+            hard: [(Signal::Memory, ThresholdValue::Amount(100)), (Signal::NodeFs, ThresholdValue::Part(100_000))].into(),
+            soft: [(Signal::Memory, (ThresholdValue::Amount(200), Duration::from_secs(30)))].into(),
+            reclaim: [(Signal::Memory, ThresholdValue::Amount(50))].into(),
+            grace_max: Duration::ZERO,
+            transition: Duration::from_secs(60),
+        }
+    }
+
+    fn measures(memory: u64, disk: u64) -> Measures {
+        let measure = |available| Measure { available, capacity: 1000 };
+        [(Signal::Memory, measure(memory)), (Signal::NodeFs, measure(disk))].into()
+    }
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_shortage_is_less_than_the_least() {
+        assert!(policy().shortages(&measures(200, 100)).is_empty());
+        let told = |measures: &Measures| -> Vec<_> {
+            policy().shortages(measures).iter().map(|one| (one.signal, one.is_soft, one.least, one.available)).collect()
+        };
+        let wanted = [(Signal::Memory, false, 100, 99), (Signal::Memory, true, 200, 99), (Signal::NodeFs, false, 100, 99)];
+        assert_eq!(told(&measures(99, 99)), wanted);
+        let unmeasured = Measures::from([(Signal::Memory, Measure { available: 0, capacity: 0 })]);
+        assert!(told(&unmeasured).is_empty(), "what cannot be measured costs no pod");
+    }
+
+    #[test]
+    fn pods_that_fill_their_part_of_the_memory_are_short_of_it() {
+        let measures = Measures::from([
+            (Signal::Memory, Measure { available: 900, capacity: 1000 }),
+            (Signal::PodMemory, Measure { available: 99, capacity: 500 }),
+        ]);
+        let found = policy().shortages(&measures);
+        assert_eq!(found, [Shortage { signal: Signal::PodMemory, is_soft: false, least: 100, available: 99 }]);
+    }
+
+    #[test]
+    fn a_pressure_lasts_for_its_transition_period() {
+        let mut seen = Seen::default();
+        let mut pressures = |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
+        assert!(pressures(900, 0).is_empty());
+        assert_eq!(pressures(1, 10), BTreeSet::from([Pressure::Disk]));
+        assert_eq!(pressures(900, 70), BTreeSet::from([Pressure::Disk]));
+        assert!(pressures(900, 71).is_empty());
+    }
+
+    #[test]
+    fn a_soft_threshold_waits_and_a_shortage_ends_with_enough() {
+        let mut seen = Seen::default();
+        let mut due = |memory, second| -> Vec<_> {
+            let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));
+            assert_eq!(pressures, BTreeSet::from([Pressure::Memory]), "the node says at once that it is short");
+            due.iter().map(|shortage| shortage.is_soft).collect()
+        };
+        assert!(due(150, 0).is_empty());
+        assert!(due(210, 20).is_empty());
+        assert!(due(150, 25).is_empty(), "it was over in between");
+        assert!(due(150, 54).is_empty());
+        assert_eq!(due(150, 55), [true]);
+        assert_eq!(due(240, 56), [true], "more must be left than the least");
+        assert!(due(250, 57).is_empty());
+        assert_eq!(due(99, 58), [false], "nobody waits for a hard one");
+    }
+}

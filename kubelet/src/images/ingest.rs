@@ -1,0 +1,196 @@
+//! An image being pulled or imported: a lease on its layers, which ends with the image's record.
+//!
+//! Invariant: a record is written only after all of its layers are on disk.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Read},
+    path::Path,
+    sync::Arc,
+};
+
+use tokio::runtime::Handle;
+
+use super::{
+    ImageRecord, ImageStore,
+    layer::Unpacked,
+    layer_variant,
+    pool::{Lease, Pool},
+    tree::at,
+};
+
+/// An image being added. On drop, its layers are deleted unless an image or another arrival uses them.
+pub struct Ingest {
+    store: Arc<ImageStore>,
+    /// Digests of the uncompressed layers, lowest first.
+    layers: Vec<String>,
+    /// A failure to take the lease is reported by the first operation that needs it.
+    lease: io::Result<Lease>,
+}
+
+impl Ingest {
+    /// Protects `layers` from garbage collection, including those that already exist.
+    pub fn new(store: &Arc<ImageStore>, layers: Vec<String>) -> Self {
+        let lease = store.pool().and_then(|pool| pool.lease(&layers));
+        Self { store: Arc::clone(store), layers, lease }
+    }
+
+    fn pool(&self) -> io::Result<&Pool> {
+        self.lease.as_ref().map(Lease::pool).map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+
+    /// Whether a layer is already unpacked, for any image of any store in the pool.
+    pub fn has(&self, layer: &str) -> bool {
+        self.pool().is_ok_and(|pool| pool.has(layer))
+    }
+
+    /// Unpacks a layer from a file. May be called for several layers concurrently.
+    ///
+    /// # Errors
+    /// The file cannot be unpacked, or has another digest.
+    pub fn unpack(&self, layer: &str, packed: &Path) -> io::Result<()> {
+        self.unpack_stream(layer, File::open(packed).map_err(at(packed))?)
+    }
+
+    /// Like [`Self::unpack`], from a stream.
+    pub fn unpack_stream(&self, layer: &str, packed: impl Read) -> io::Result<()> {
+        self.pool()?.unpack(layer, packed).map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))
+    }
+
+    /// Records the image, once all its layers are unpacked. Fills in its size and layers.
+    pub fn finish(&self, image: ImageRecord) -> io::Result<Arc<ImageRecord>> {
+        if let Some(known) = self.store.alone().and_then(|_alone| self.store.name(&image))? {
+            return Ok(known);
+        }
+        let pool = self.pool()?;
+        let places = layer_variant::places(pool, &self.layers)?;
+        pool.sync()?;
+        let distinct: BTreeSet<&String> = self.layers.iter().collect();
+        let size = distinct.into_iter().filter_map(|layer| Unpacked::of(&pool.layer(layer))).map(|layer| layer.size).sum();
+        let _alone = self.store.alone()?;
+        match self.store.name(&image)? {
+            Some(known) => Ok(known),
+            None => self.store.insert(ImageRecord { size, layers: highest(&places), ..image }),
+        }
+    }
+}
+
+impl Drop for Ingest {
+    fn drop(&mut self) {
+        let Ok(lease) = std::mem::replace(&mut self.lease, Err(io::ErrorKind::NotFound.into())) else { return };
+        let store = Arc::clone(&self.store);
+        let release = move || {
+            drop(lease);
+            if let Err(error) = store.collect_layers() {
+                tracing::warn!(%error, "cannot delete unused layers");
+            }
+        };
+        // Deleting gigabytes must not block an async worker thread.
+        match Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(release)),
+            Err(_) => release(),
+        }
+    }
+}
+
+/// Of a layer that an image has twice the lower one shows nothing, and overlayfs takes none twice.
+fn highest(layers: &[String]) -> Vec<String> {
+    let is_last = |(number, layer): &(usize, &String)| !layers[number + 1..].contains(layer);
+    layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::{fs, path::PathBuf};
+
+    use super::{
+        super::testing::{archive, digest},
+        *,
+    };
+
+    struct Node {
+        folder: tempfile::TempDir,
+        store: Arc<ImageStore>,
+    }
+
+    impl Node {
+        fn new() -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            Self { store: Arc::new(ImageStore::open(&folder.path().join("images")).unwrap()), folder }
+        }
+
+        /// A layer with that file: its digest, and where it is packed.
+        fn layer(&self, file: &str) -> (String, PathBuf) {
+            let (bytes, packed) = (archive(&[(file, b"contents")]), self.folder.path().join(file));
+            fs::write(&packed, &bytes).unwrap();
+            (digest(&bytes), packed)
+        }
+
+        fn image(&self, id: &str, layers: &[&(String, PathBuf)]) -> ImageRecord {
+            let ingest = Ingest::new(&self.store, layers.iter().map(|(layer, _)| layer.clone()).collect());
+            layers.iter().for_each(|(layer, packed)| ingest.unpack(layer, packed).unwrap());
+            ImageRecord::clone(&ingest.finish(record(id)).unwrap())
+        }
+
+        /// Files and folders of layers, wherever they are.
+        fn left(&self) -> usize {
+            let folders = [self.folder.path().join("images/layers"), self.store.staging().folder().to_owned()];
+            folders.iter().map(|folder| fs::read_dir(folder).unwrap().count()).sum()
+        }
+    }
+
+    fn record(id: &str) -> ImageRecord {
+        ImageRecord { id: id.to_owned(), ..ImageRecord::default() }
+    }
+
+    #[test]
+    fn layers_of_an_image_that_does_not_come_go() {
+        let node = Node::new();
+        let (first, second) = (node.layer("first"), node.layer("second"));
+        let ingest = Ingest::new(&node.store, vec![first.0.clone(), second.0.clone()]);
+        ingest.unpack(&first.0, &first.1).unwrap();
+        assert!(ingest.unpack(&second.0, &first.1).is_err(), "it is not what the configuration says");
+        assert!(ingest.has(&first.0) && !ingest.has(&second.0));
+        assert!(ingest.finish(record("i")).is_err() && node.store.list().is_empty());
+        let later = Arc::new(ImageStore::open(node.store.root()).unwrap());
+        let again = Ingest::new(&later, vec![second.0.clone()]);
+        assert!(!again.has(&second.0));
+        drop((ingest, again));
+        assert_eq!(node.left(), 0);
+    }
+
+    #[test]
+    fn layers_that_an_image_on_its_way_needs_stay() {
+        let node = Node::new();
+        let (old, shared, new) = (node.layer("old"), node.layer("shared"), node.layer("new"));
+        node.image("1", &[&shared, &old]);
+        let arrivals = ["2", "3"].map(|_| Ingest::new(&node.store, vec![shared.0.clone(), new.0.clone()]));
+        node.store.remove("1").unwrap();
+        assert!(arrivals[0].has(&shared.0) && !arrivals[0].has(&old.0));
+        let [second, third] = arrivals;
+        drop(third);
+        second.unpack(&new.0, &new.1).unwrap();
+        let image = second.finish(record("2")).unwrap();
+        drop(second);
+        assert!(image.layers.iter().all(|layer| node.store.layer(layer).is_dir()));
+        assert_eq!((image.layers.len(), image.size), (2, 16));
+        let needs = Ingest::new(&node.store, vec![shared.0.clone()]);
+        node.store.remove("2").unwrap();
+        assert!(needs.has(&shared.0));
+        drop(needs);
+        assert_eq!(node.left(), 0, "nobody has or needs it any more");
+    }
+
+    #[test]
+    fn an_image_that_is_there_keeps_its_layers() {
+        let node = Node::new();
+        let (first, second) = (node.layer("first"), node.layer("second"));
+        let before = node.image("1", &[&first, &second, &first]);
+        assert_eq!(before.layers, [&*second.0, &*first.0], "the kernel takes no layer twice");
+        let named = ImageRecord { tags: vec!["docker.io/library/x:1".to_owned()], ..record("1") };
+        let again = Ingest::new(&node.store, vec![second.0]).finish(named.clone()).unwrap();
+        assert_eq!((&again.layers, &again.tags), (&before.layers, &named.tags));
+    }
+}

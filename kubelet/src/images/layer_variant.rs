@@ -1,0 +1,277 @@
+//! Adapts a layer whose meaning depends on the layers below it.
+//!
+//! Each layer is unpacked on its own. A parent directory without an entry stands for the lower layers' directory: on Debian
+//! `bin/tool` belongs in `usr/bin`, and `tmp/file` leaves `/tmp` world-writable. A hard link may name a lower layer's file. Such
+//! a layer gets a variant: a second directory with hard links to the same files, in the right places.
+//! Invariant: no symbolic link of an image is followed on the node.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    os::unix::fs::{MetadataExt, chown},
+    path::{Path, PathBuf},
+};
+
+use sha2::{Digest, Sha256};
+
+use super::{
+    layer::{Unpacked, inside},
+    pool::Pool,
+    tree::{self, Files, at, invalid},
+};
+
+/// Separates a layer's digest from the identifier of its variant.
+const CHANGED: char = '+';
+
+/// The layer that `name` is a variant of, or `name` itself.
+pub fn origin(name: &str) -> &str {
+    name.split_once(CHANGED).map_or(name, |(digest, _)| digest)
+}
+
+/// Returns the names of the directories to stack for an image's layers, lowest first, and creates the variants among them. The
+/// caller holds a lease on the layers.
+pub fn places(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
+    let (mut names, mut below) = (Vec::new(), Vec::new());
+    for digest in digests {
+        let layer = pool.layer(digest);
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()));
+        let unpacked = Unpacked::of(&layer).ok_or_else(missing)?;
+        let changes = Changes { links: link_sources(&below, &unpacked.links)?, ..changes(&below, &unpacked.implied)? };
+        let name = if changes.is_empty() { digest.clone() } else { format!("{digest}{CHANGED}{}", changes.name()) };
+        if !pool.layer(&name).is_dir() {
+            let staged = pool.staging().place();
+            changes.make(&layer, &staged).map_err(at(&layer))?;
+            pool.publish(&name, &staged)?;
+        }
+        below.push(pool.layer(&name));
+        names.push(name);
+    }
+    Ok(names)
+}
+
+/// Replaces the target of each hard link with the lower layer's file on the node.
+fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let source = |(path, target): &(PathBuf, PathBuf)| {
+        let parent = find(below, target.parent().unwrap_or(target))?.path;
+        match look(below, &parent.join(target.file_name().unwrap_or_default())) {
+            Some((file, metadata)) if !metadata.is_dir() => Ok((path.clone(), file)),
+            _ => Err(invalid(format!("{} is a hard link to {}, which no layer contains", path.display(), target.display()))),
+        }
+    };
+    links.iter().map(source).collect()
+}
+
+/// A folder that a layer does not have itself, as the layers below have it.
+#[derive(Debug, PartialEq, Eq)]
+struct Found {
+    /// Where it is, below the root, links followed.
+    path: PathBuf,
+    /// Where it lies on the node; none where no layer has it.
+    folder: Option<PathBuf>,
+}
+
+/// The file that overlayfs would show at `path`, whose parents are not symbolic links.
+fn look(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
+    for layer in below.iter().rev() {
+        let (mut file, mut is_opaque) = (layer.clone(), false);
+        let mut names = path.iter().peekable();
+        while let Some(name) = names.next() {
+            file.push(name);
+            let Ok(metadata) = file.symlink_metadata() else { break };
+            if names.peek().is_none() {
+                return (!tree::is_whiteout(&metadata)).then_some((file, metadata));
+            }
+            if !metadata.is_dir() {
+                return None;
+            }
+            is_opaque |= xattr::get(&file, tree::OPAQUE_XATTR).is_ok_and(|value| value.is_some());
+        }
+        if is_opaque {
+            return None;
+        }
+    }
+    None
+}
+
+/// Resolves a path in a stack of layers, lowest first.
+fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
+    let path = tree::resolve_with(path, |prefix| fs::read_link(look(below, prefix)?.0).ok())?;
+    let folder = look(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(folder, _)| folder);
+    Ok(Found { path, folder })
+}
+
+/// What has to change about a layer. Empty for nearly all.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Changes {
+    /// Folders whose contents belong elsewhere, the deepest first.
+    moved: Vec<(PathBuf, PathBuf)>,
+    /// Folders that are to be like others, which lie on the node: owner, group and mode.
+    alike: Vec<(PathBuf, (u32, u32, u32))>,
+    /// Hard links to create, each with a lower layer's file on the node.
+    links: Vec<(PathBuf, PathBuf)>,
+}
+
+/// Looks for what has to change about a layer that lacks the folders `implied`, so that it fits on layers, lowest first.
+fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
+    let mut changes = Changes::default();
+    let mut folders = BTreeSet::new();
+    let is_implied: BTreeSet<&Path> = implied.iter().map(PathBuf::as_path).collect();
+    let replaces_link =
+        |parent: &Path| !is_implied.contains(parent) && look(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
+    // A directory with an entry of its own replaces a lower layer's symbolic link.
+    for folder in implied.iter().filter(|folder| !folder.ancestors().any(replaces_link)) {
+        let found = find(below, folder)?;
+        folders.extend(found.path.ancestors().map(Path::to_owned));
+        if found.path != *folder {
+            changes.moved.push((folder.clone(), found.path));
+        }
+    }
+    changes.moved.sort_by_key(|(from, _)| std::cmp::Reverse(from.components().count()));
+    for folder in folders.into_iter().filter(|folder| !folder.as_os_str().is_empty()) {
+        let Some(there) = find(below, &folder)?.folder else { continue };
+        let metadata = fs::metadata(there)?;
+        let like = (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777);
+        if like != (0, 0, 0o755) {
+            changes.alike.push((folder, like));
+        }
+    }
+    Ok(changes)
+}
+
+impl Changes {
+    /// Whether the layer is right as it is.
+    fn is_empty(&self) -> bool {
+        self.moved.is_empty() && self.alike.is_empty() && self.links.is_empty()
+    }
+
+    /// Letters that say which changes these are.
+    fn name(&self) -> String {
+        hex::encode(&Sha256::digest(format!("{self:?}"))[..8])
+    }
+
+    /// Makes the changed layer at `target`, which shares the files of the one at `layer`.
+    fn make(&self, layer: &Path, target: &Path) -> io::Result<()> {
+        tree::duplicate(layer, target, Files::Link)?;
+        for (path, source) in &self.links {
+            fs::hard_link(source, inside(target, path)?).map_err(at(path))?;
+        }
+        // Looked at each time anew: links are among what is moved.
+        let own = |folder: &Path| inside(target, folder).ok().filter(|folder| folder.is_dir());
+        for (from, to) in &self.moved {
+            let Some(from) = own(from) else { continue };
+            let to = inside(target, to)?;
+            fs::create_dir_all(&to)?;
+            merge(&from, &to)?;
+        }
+        for (folder, (owner, group, mode)) in &self.alike {
+            let Some(folder) = own(folder) else { continue };
+            chown(&folder, Some(*owner), Some(*group))?;
+            fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(*mode))?;
+        }
+        Ok(())
+    }
+}
+
+/// Moves what is in a folder into another one, and takes the first away.
+fn merge(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let there = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() && there.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+            merge(&entry.path(), &there)?;
+        } else {
+            fs::rename(entry.path(), there)?;
+        }
+    }
+    fs::remove_dir(from)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn files_lie_where_the_links_below_lead() {
+        let folder = tempfile::tempdir().unwrap();
+        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
+        fs::create_dir_all(base.join("usr/bin")).unwrap();
+        symlink("usr/bin", base.join("bin")).unwrap();
+        symlink("/bin", base.join("sbin")).unwrap();
+        fs::create_dir_all(layer.join("bin")).unwrap();
+        fs::create_dir_all(layer.join("sbin/deep")).unwrap();
+        fs::write(layer.join("bin/tool"), "tool").unwrap();
+        fs::write(layer.join("sbin/deep/other"), "other").unwrap();
+        let implied = ["bin", "sbin", "sbin/deep"].map(PathBuf::from);
+        let found = changes(&[base], &implied).unwrap();
+        found.make(&layer, &fitted).unwrap();
+        let read = |path: &str| fs::read_to_string(fitted.join(path)).unwrap();
+        assert_eq!([read("usr/bin/tool"), read("usr/bin/deep/other")], ["tool", "other"]);
+        assert!(!fitted.join("bin").exists() && !fitted.join("sbin").exists());
+        assert!(layer.join("bin/tool").exists(), "other images have it as it is");
+    }
+
+    #[test]
+    fn folders_stay_as_open_as_they_were() {
+        let folder = tempfile::tempdir().unwrap();
+        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| folder.path().join(name));
+        for at in [&base, &layer] {
+            fs::create_dir_all(at.join("tmp")).unwrap();
+        }
+        fs::set_permissions(base.join("tmp"), fs::Permissions::from_mode(0o1777)).unwrap();
+        let found = changes(&[base], &["tmp".into()]).unwrap();
+        found.make(&layer, &fitted).unwrap();
+        assert_eq!(fs::metadata(fitted.join("tmp")).unwrap().mode() & 0o7777, 0o1777);
+    }
+
+    #[test]
+    fn links_lead_nowhere_else() {
+        let folder = tempfile::tempdir().unwrap();
+        let base = folder.path().join("base");
+        fs::create_dir(&base).unwrap();
+        symlink("../../../etc", base.join("out")).unwrap();
+        symlink("circle", base.join("circle")).unwrap();
+        let below = [base];
+        assert_eq!(find(&below, Path::new("out/x")).unwrap().path, Path::new("etc/x"));
+        assert!(find(&below, Path::new("circle")).is_err());
+        assert!(changes(&below, &["new/folder".into()]).unwrap().is_empty());
+    }
+
+    #[test]
+    fn nothing_is_put_on_the_node_by_a_link_of_the_layer() {
+        for link in ["usr", "usr/bin", "usr/bin/deep"] {
+            let folder = tempfile::tempdir().unwrap();
+            let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+            for at in [&base, &node, &layer.join("bin/deep")] {
+                fs::create_dir_all(at).unwrap();
+            }
+            symlink("usr/bin", base.join("bin")).unwrap();
+            fs::write(layer.join("bin/deep/tool"), "").unwrap();
+            fs::create_dir_all(layer.join(link).parent().unwrap()).unwrap();
+            symlink(&node, layer.join(link)).unwrap();
+            assert!(changes(&[base], &["bin".into()]).unwrap().make(&layer, &fitted).is_err(), "{link}");
+            assert_eq!(fs::read_dir(&node).unwrap().count(), 0, "{link}");
+        }
+    }
+
+    #[test]
+    fn nothing_of_the_node_is_taken_changed_or_looked_at_by_a_link() {
+        let folder = tempfile::tempdir().unwrap();
+        let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| folder.path().join(name));
+        for at in [base.join("out/open"), layer.clone(), node.join("open"), node.join("data")] {
+            fs::create_dir_all(at).unwrap();
+        }
+        fs::set_permissions(base.join("out/open"), fs::Permissions::from_mode(0o777)).unwrap();
+        fs::set_permissions(node.join("open"), fs::Permissions::from_mode(0o700)).unwrap();
+        fs::write(node.join("data/secret"), "").unwrap();
+        symlink("/loot", base.join("out/data")).unwrap();
+        symlink(&node, layer.join("out")).unwrap();
+        let found = changes(&[base], &["out/data".into(), "out/open".into()]).unwrap();
+        found.make(&layer, &fitted).unwrap();
+        assert!(node.join("data/secret").exists() && !fitted.join("loot").exists());
+        assert_eq!(fs::metadata(node.join("open")).unwrap().mode() & 0o7777, 0o700);
+        assert!(look(&[layer], Path::new("out/data")).is_none());
+    }
+}

@@ -1,0 +1,111 @@
+//! A staging directory for one process's incomplete downloads, layers and records.
+//!
+//! The process holds a lock on it, which distinguishes it from the directories of processes that have exited.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io,
+    ops::Deref,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use super::tree::at;
+
+/// Timeout for locks that are normally held for milliseconds.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Locks a directory against other threads and processes until the result is dropped. Not reentrant.
+pub fn lock(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory).map_err(at(directory))?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while !try_lock(&file).map_err(at(directory))? {
+        if Instant::now() > deadline {
+            return Err(at(directory)(io::Error::new(io::ErrorKind::TimedOut, "locked by another process")));
+        }
+        std::thread::sleep(Duration::from_millis(rand::random_range(1..10)));
+    }
+    Ok(file)
+}
+
+/// Takes the exclusive lock on a file if it is free.
+pub fn try_lock(file: &File) -> io::Result<bool> {
+    match file.try_lock() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// The staging directory of this process.
+pub struct StagingDir {
+    folder: PathBuf,
+    _lock: File,
+}
+
+impl StagingDir {
+    /// Creates a staging directory in `all`.
+    pub fn open(all: &Path) -> io::Result<Self> {
+        fs::create_dir_all(all).map_err(at(all))?;
+        // Until the new directory is locked, it looks abandoned.
+        let _all = lock(all)?;
+        let folder = all.join(uuid::Uuid::new_v4().to_string());
+        fs::create_dir(&folder).map_err(at(&folder))?;
+        Ok(Self { _lock: lock(&folder)?, folder })
+    }
+
+    /// The folder.
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// A new place, which nobody else uses.
+    pub fn place(&self) -> StagedPath {
+        StagedPath(self.folder.join(uuid::Uuid::new_v4().to_string()))
+    }
+
+    /// Takes a file or folder away from where others look for it; it is gone for good once what is returned is.
+    pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
+        let away = self.place();
+        if_there(fs::rename(path, &*away)).map_err(at(path))?;
+        Ok(away)
+    }
+}
+
+impl Drop for StagingDir {
+    fn drop(&mut self) {
+        // What cannot be removed now is at the next start.
+        let _ = remove(&self.folder);
+    }
+}
+
+/// A file or folder that is not whole yet. It goes unless it is moved away: downloads fail, and nobody may wait for them any more.
+pub struct StagedPath(PathBuf);
+
+impl Deref for StagedPath {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for StagedPath {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.0) {
+            tracing::warn!(path = %self.0.display(), %error, "cannot remove a staged download; it remains until the next start");
+        }
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if_there(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+}
+
+/// What is not there need not go.
+pub fn if_there(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

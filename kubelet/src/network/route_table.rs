@@ -1,0 +1,50 @@
+//! Reads the kernel's IPv4 routing table. Removing an address from the node, even briefly, also deletes the IPv4 routes that
+//! depend on it; IPv6 routes remain.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::{IpAddr, Ipv4Addr},
+};
+
+/// The kernel's table for the network that the thread is in.
+const TABLE: &str = "/proc/thread-self/net/route";
+
+/// First address and prefix of what a route leads to.
+pub type Range = (IpAddr, u8);
+
+/// Whether the kernel has no route to one of these ranges. Blocks for a moment.
+pub fn lacks(wanted: impl IntoIterator<Item = Range>) -> bool {
+    let Ok(text) = fs::read_to_string(TABLE) else { return false };
+    let held = ranges(&text);
+    wanted.into_iter().any(|range| range.0.is_ipv4() && !held.contains(&range))
+}
+
+/// Reads the table: addresses and masks are numbers as the machine has them in memory.
+fn ranges(text: &str) -> BTreeSet<Range> {
+    let number = |word: Option<&&str>| u32::from_str_radix(word?, 16).ok().map(u32::to_ne_bytes);
+    let range = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let prefix = u32::from_ne_bytes(number(words.get(7))?).count_ones();
+        Some((Ipv4Addr::from(number(words.get(1))?).into(), u8::try_from(prefix).ok()?))
+    };
+    text.lines().filter_map(range).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_are_read_as_the_kernel_writes_them() {
+        let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
+        let line =
+            |interface: &str, address, mask| format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", word(address), word(mask));
+        let text = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n".to_owned()
+            + &line("eth0", [0; 4], [0; 4])
+            + &line("*", [10, 244, 1, 0], [255, 255, 255, 0])
+            + &line("veth0", [10, 244, 1, 2], [255; 4]);
+        let found: Vec<_> = ranges(&text).into_iter().map(|(address, prefix)| format!("{address}/{prefix}")).collect();
+        assert_eq!(found, ["0.0.0.0/0", "10.244.1.0/24", "10.244.1.2/32"]);
+    }
+}

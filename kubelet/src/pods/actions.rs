@@ -1,0 +1,202 @@
+//! Executes the actions of a plan.
+
+use std::{sync::Arc, time::Duration};
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_api::resources::RUNTIME_CLASSES;
+use kontiki_client::events::EventType;
+use serde_json::Value;
+
+use super::{
+    back_off, config, log_links,
+    model::{self, Failure, Observed},
+    names,
+    plan::Action,
+    stopping::Ended,
+    worker::Worker,
+};
+use crate::runtime::RuntimeError;
+
+/// Why nothing of a pod runs whose network is not there.
+pub(super) const NO_NETWORK: &str = "NetworkNotReady";
+/// Wait before its network is looked at again.
+const NETWORK_RETRY: Duration = Duration::from_millis(200);
+
+/// Why a container did not start.
+pub(super) struct NotStarted {
+    /// Kubernetes' word.
+    pub(super) reason: String,
+    /// For the user.
+    pub(super) message: String,
+    /// What the status says while the next attempt waits, where that is something else.
+    pub(super) waiting: Option<(String, String)>,
+}
+
+impl From<super::pull::NoImage> for NotStarted {
+    fn from(error: super::pull::NoImage) -> Self {
+        Self { reason: error.reason.to_owned(), message: error.message, waiting: Some(error.waiting) }
+    }
+}
+
+impl NotStarted {
+    pub(super) fn new(reason: &str, message: impl Into<String>) -> Self {
+        Self { reason: reason.to_owned(), message: message.into(), waiting: None }
+    }
+}
+
+impl Worker {
+    /// Carries out actions in their order; stops go together.
+    pub(super) async fn act(&self, pod: &Pod, actions: &[Action], observed: &Observed) {
+        let ended = Ended::default();
+        let stops = actions.iter().filter_map(|action| if let Action::Stop(stop) = action { Some(stop) } else { None });
+        futures::future::join_all(stops.map(|stop| self.stop(pod, stop, observed, &ended))).await;
+        for action in actions {
+            self.one(pod, action, observed).await;
+        }
+    }
+
+    async fn one(&self, pod: &Pod, action: &Action, observed: &Observed) {
+        let runtime = &self.options.runtime;
+        let done = match action {
+            Action::RunSandbox { attempt } => return self.run_sandbox(pod, *attempt).await,
+            Action::Start { sandbox, container, attempt } => {
+                // Much is in hand while a container is made; a worker that waits needs none of it.
+                return Box::pin(self.start(pod, sandbox, container, *attempt, observed)).await;
+            }
+            Action::GiveBack => return self.drivers.release(pod).await,
+            Action::Resize { containers } => return self.resize(pod, containers, observed).await,
+            // Those went before.
+            Action::Stop(_) => return,
+            Action::StopSandbox { id } => runtime.stop_sandbox(id).await,
+            Action::RemoveSandbox { id } => runtime.remove_sandbox(id).await,
+            Action::Remove { id } => {
+                let removed = runtime.remove_container(id).await;
+                if removed.is_ok() {
+                    self.remove_log(pod, observed, id).await;
+                }
+                removed
+            }
+        };
+        if let Err(error) = done {
+            tracing::warn!(pod = model::describe(pod), ?action, %error, "a pod action failed; retrying");
+            // Not at once: what failed now would fail again.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    async fn run_sandbox(&self, pod: &Pod, attempt: u32) {
+        if !*self.options.network_ready.borrow() && !model::host_network(pod) {
+            let message =
+                "network is not ready: container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady";
+            self.fail("", "", NotStarted::new(NO_NETWORK, message), None);
+            return;
+        }
+        if let Err(error) = Box::pin(self.drivers.claims.prepare(pod)).await {
+            let message = format!("Failed to prepare dynamic resources: {error}");
+            self.event(pod, EventType::Warning, "FailedPrepareDynamicResources", &message);
+            self.fail("", "", NotStarted::new("FailedPrepareDynamicResources", message), None);
+            return;
+        }
+        if attempt > 0 || has_run(pod) {
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            self.event(pod, EventType::Normal, "SandboxChanged", message);
+        }
+        for omission in names::resolv_conf(&self.options, pod).omissions() {
+            self.event(pod, EventType::Warning, "DNSConfigForming", &omission);
+        }
+        let handler = self.runtime_handler(pod).await;
+        let made = match handler.and_then(|handler| config::sandbox(&self.options, pod, attempt, handler)) {
+            Ok(sandbox) => {
+                let runtime = Arc::clone(&self.options.runtime);
+                self.make(async move { runtime.run_sandbox(sandbox).await }).await.map_err(|error| error.to_string())
+            }
+            Err(error) => Err(error),
+        };
+        self.pods.started.count_pod(pod, made.is_err());
+        match made {
+            Ok(_) => {
+                self.memory.lock().failures.remove("");
+            }
+            Err(error) => {
+                let message = format!("Failed to create pod sandbox: {error}");
+                self.event(pod, EventType::Warning, "FailedCreatePodSandBox", &message);
+                self.fail("", "", NotStarted::new("FailedCreatePodSandBox", message), Some(Duration::from_secs(2)));
+            }
+        }
+    }
+
+    /// Lets the runtime finish what it makes, also if a pod's deletion ends the wait for it: only what is whole is seen and removed.
+    pub(super) async fn make(
+        &self,
+        work: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
+    ) -> Result<String, RuntimeError> {
+        let failed = |error: tokio::task::JoinError| RuntimeError::Failed { operation: "make", message: error.to_string() };
+        self.making.spawn(work).await.map_err(failed)?
+    }
+
+    /// What the pod's RuntimeClass wants it to be run by: a pod that is to be fenced in more than others must not run without.
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+        let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()) else { return Ok(String::new()) };
+        let class: Result<Value, _> = self.options.client.get(RUNTIME_CLASSES, "", name).await;
+        let class = class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
+        Ok(class["handler"].as_str().unwrap_or_default().to_owned())
+    }
+
+    /// Remembers a failure; the next attempt with that image comes after `wait`, or after the usual back-off.
+    fn fail(&self, name: &str, image: &str, error: NotStarted, wait: Option<Duration>) {
+        let mut memory = self.memory.lock();
+        let before = memory.failures.get(name).filter(|failure| failure.image == image);
+        let times = before.map_or(1, |failure| failure.times.saturating_add(1));
+        let wait = wait.unwrap_or_else(|| match error.reason.as_str() {
+            NO_NETWORK => NETWORK_RETRY,
+            "ErrImagePull" => back_off::after(times, back_off::LONGEST),
+            // What is missing may come at any time, and no registry is asked for it.
+            _ => back_off::RETRY,
+        });
+        let retry_at = Timestamp::now().checked_add(SignedDuration::try_from(wait).unwrap_or_default()).unwrap_or(Timestamp::MAX);
+        let waiting = error.waiting.unwrap_or_else(|| (error.reason.clone(), error.message.clone()));
+        let image = image.to_owned();
+        let failure = Failure { image, reason: error.reason, message: error.message, retry_at, times, waiting };
+        memory.failures.insert(name.to_owned(), failure);
+    }
+
+    async fn start(&self, pod: &Pod, sandbox: &str, name: &str, attempt: u32, observed: &Observed) {
+        let Some(spec) = model::container(pod, name) else { return };
+        match Box::pin(self.try_start(pod, sandbox, &spec, attempt, observed)).await {
+            Ok(()) => {
+                let mut memory = self.memory.lock();
+                memory.failures.remove(name);
+                memory.count_restart(pod, &spec, observed);
+            }
+            Err(error) => {
+                self.pods.started.count_container(pod, name, true);
+                tracing::debug!(
+                    pod = model::describe(pod),
+                    container = name,
+                    reason = error.reason,
+                    error.message,
+                    "cannot start a container"
+                );
+                self.fail(name, spec.image.as_deref().unwrap_or_default(), error, None);
+            }
+        }
+    }
+
+    /// Nobody can ask for the log of a removed container.
+    async fn remove_log(&self, pod: &Pod, observed: &Observed, id: &str) {
+        let Some(container) = observed.containers.iter().find(|container| container.id == id) else { return };
+        let (log, links) = (container.log_path.clone(), log_links::folder(&self.options.logs));
+        let unlinked = log_links::remove(&links, pod, &container.name, id);
+        let removed = tokio::task::spawn_blocking(move || crate::log_rotation::remove(&log).and(unlinked));
+        if let Ok(Err(error)) = removed.await {
+            tracing::warn!(container = id, %error, "cannot remove the log of a removed container");
+        }
+    }
+}
+
+/// Whether the API knows of a container that ran.
+fn has_run(pod: &Pod) -> bool {
+    let all = model::containers(pod).iter().chain(model::init_containers(pod));
+    all.into_iter().any(|container| model::known_restarts(pod, &container.name).is_some())
+}

@@ -1,0 +1,131 @@
+//! The worker's side of admission and resource allocation, and its watches on the objects that the pod references.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_api::resources::NODES;
+use kontiki_client::events::EventType;
+use tokio::sync::watch;
+
+use super::{
+    admission, config,
+    model::{self, Ended, Failure, Observed},
+    resize::{self, Allocation, Amount, NodeResources},
+    selection,
+    worker::{Desired, Worker},
+};
+use crate::{apparmor, eviction::rank::is_critical, metrics, node::own::Node, runtime::ContainerState, volumes};
+
+impl Worker {
+    /// Looks once whether the node takes the pod; one that has run here before is taken.
+    pub(super) async fn admit(&self, pod: &Pod, desired: &mut watch::Receiver<Desired>) {
+        let others = self.pods.enter(pod);
+        let observed = self.observe(model::uid(pod)).await;
+        let known = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
+        if known || model::is_deleted(pod) || model::phase(pod) != "Pending" {
+            return;
+        }
+        let room = self.room(&others);
+        let unwell = admission::refuse_for_health(pod, &self.health.now());
+        let refused = || admission::refuse(pod, &room, &others, self.options.capacity.pods);
+        let sysctls = || admission::refuse_for_sysctls(pod, &self.options.configuration.unsafe_sysctls);
+        let profiles = || admission::refuse_for_apparmor(pod, apparmor::is_enabled);
+        let mut refused = unwell.or_else(sysctls).or_else(profiles).or_else(refused);
+        let mismatch = self.mismatch(pod).await;
+        if is_critical(pod)
+            && mismatch.is_none()
+            && refused.as_ref().is_some_and(|refused| refused.reason.starts_with(admission::NO_ROOM))
+        {
+            refused = self.preempt(pod, &others, &room, desired).await;
+            if desired.borrow().is_going() {
+                return;
+            }
+        }
+        refused = refused.or(mismatch);
+        if refused.is_none()
+            && let Err(lack) = self.drivers.admit(pod).await
+        {
+            refused = Some(admission::lacking(lack));
+        }
+        if let Some(refused) = refused {
+            self.reject(pod, refused);
+        }
+    }
+
+    /// Ends a pod that the node does not take.
+    pub(super) fn reject(&self, pod: &Pod, refused: Ended) {
+        self.pods.leave(pod);
+        metrics::rejected(&refused.reason);
+        self.event(pod, EventType::Warning, &refused.reason, &refused.message);
+        let message = format!("Pod was rejected: {}", refused.message);
+        self.memory.lock().ended = Some(Ended { message, ..refused });
+    }
+
+    /// Why the pod and the node do not suit each other. What is known of the node may be older than the pod.
+    async fn mismatch(&self, pod: &Pod) -> Option<Ended> {
+        selection::refuse(pod, &self.own.now())?;
+        let node: Node = self.options.client.get(NODES, "", &self.options.node_name).await.ok()?;
+        selection::refuse(pod, &node)
+    }
+
+    /// Other pods of the node that have not ended.
+    fn others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
+        let active = |other: &Arc<Pod>| model::uid(other) != model::uid(pod) && !model::is_over(other);
+        self.pods.list().into_iter().filter(active).collect()
+    }
+
+    fn room(&self, others: &[Arc<Pod>]) -> NodeResources {
+        let capacity = self.options.allocatable();
+        let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let add = |sum: Amount, pod: &Arc<Pod>| {
+            let own = resize::requested(pod);
+            Amount { cpu: sum.cpu.saturating_add(own.cpu), memory: sum.memory.saturating_add(own.memory) }
+        };
+        let allocatable = Amount { cpu: whole(capacity.cpu_millis), memory: whole(capacity.memory_bytes) };
+        NodeResources { allocatable, used: others.iter().fold(Amount::default(), add), cpu_is_fixed: false }
+    }
+
+    /// Follows the objects that the pod refers to.
+    pub(super) fn follow(&self, pod: &Pod) {
+        self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.user);
+    }
+
+    /// What failed for want of something may be tried again at once.
+    pub(super) fn clear_config_failures(&self) {
+        let missing = |failure: &Failure| matches!(failure.reason.as_str(), "CreateContainerConfigError" | "ContainerCreating");
+        self.memory.lock().failures.retain(|_, failure| !missing(failure));
+    }
+
+    /// Grants what the pod wishes for, as far as there is room; what it has is what it is run with.
+    pub(super) fn allocate(&self, pod: &Pod, observed: &Observed) -> Pod {
+        let room =
+            || NodeResources { cpu_is_fixed: self.drivers.cpu_manager.has(model::uid(pod)), ..self.room(&self.others(pod)) };
+        let before = self.memory.lock().allocation.clone();
+        let next = before.grant(pod, room);
+        let mut memory = self.memory.lock();
+        if next.pending != memory.allocation.pending
+            && let Some(pending) = &next.pending
+        {
+            let reason = if pending.reason == "Infeasible" { "ResizeInfeasible" } else { "ResizeDeferred" };
+            self.event(pod, EventType::Warning, reason, &pending.message);
+        }
+        if before.differs(&next) {
+            self.event(pod, EventType::Normal, "ResizeStarted", &format!("Pod resize started: {}", resize::summary(pod, None)));
+        }
+        memory.allocation = next;
+        let given = memory.allocation.apply(pod);
+        memory.actuated.retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
+        for container in observed.containers.iter().filter(|container| container.state == ContainerState::Running) {
+            if !memory.actuated.contains_key(&container.id)
+                && let Some(spec) = model::container(&given, &container.name)
+            {
+                // Started by the kubelet before this one, with what the status told.
+                let resources = Allocation::known(pod).containers.remove(&container.name);
+                let own = resources.or_else(|| spec.resources.clone()).unwrap_or_default();
+                memory.actuated.insert(container.id.clone(), resize::effective(&given, &own));
+                memory.group_limits.get_or_insert_with(|| config::pod_resources(&Allocation::known(pod).apply(pod)));
+            }
+        }
+        given
+    }
+}

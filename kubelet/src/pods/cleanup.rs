@@ -1,0 +1,77 @@
+//! Cleans up a pod whose containers are gone: releases its resources on the node, then deletes it from the API.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_api::resources::PODS;
+use kontiki_client::DeleteOptions;
+
+use super::{
+    Handle, config, log_links, model,
+    worker::{Desired, Worker},
+};
+use crate::{Options, runtime::SandboxState, volumes};
+
+impl Handle {
+    /// Removes the containers and logs of pods that are over: the node needs the room. The API knows how they ended.
+    pub async fn clear_ended(&self, options: &Options) {
+        let over = self.over();
+        let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
+        for sandbox in sandboxes.into_iter().filter(|sandbox| sandbox.state != SandboxState::Ready) {
+            let Some(pod) = over.iter().find(|pod| model::uid(pod) == sandbox.pod_uid) else { continue };
+            if let Err(error) = options.runtime.remove_sandbox(&sandbox.id).await {
+                tracing::warn!(pod = model::describe(pod), %error, "cannot remove the containers of a terminated pod");
+                continue;
+            }
+            remove_logs(options, pod).await;
+        }
+    }
+}
+
+async fn remove_logs(options: &Options, pod: &Pod) {
+    let (logs, links) = (config::log_directory(options, pod), log_links::folder(&options.logs));
+    let removed = tokio::task::spawn_blocking(move || {
+        volumes::remove(&logs)?;
+        log_links::sweep(&links)
+    });
+    if let Ok(Err(error)) = removed.await {
+        tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's logs");
+    }
+}
+
+impl Worker {
+    /// Lets go of the volumes of a pod in which nothing runs any more: other nodes may wait for them, and this one for their room.
+    pub(super) async fn give_back_volumes(&self, pod: &Pod) {
+        self.pods.forget_claims(model::uid(pod));
+        let folder = volumes::pod_folder(&self.options.root, pod);
+        if let Err(error) = volumes::give_back(&self.drivers.csi, &folder).await {
+            tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's volumes");
+        }
+    }
+
+    /// The pod is deleted from the API, and its folders from the node.
+    pub(super) async fn finish(&self, desired: &Desired) {
+        let pod = &desired.pod;
+        self.drivers.release(pod).await;
+        self.give_back_volumes(pod).await;
+        let folder = volumes::pod_folder(&self.options.root, pod);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes::remove(&folder)).await {
+            tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's directory");
+        }
+        remove_logs(&self.options, pod).await;
+        if desired.removed {
+            return;
+        }
+        let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(model::uid(pod)) };
+        let mut pause = Duration::from_millis(50);
+        loop {
+            match self.options.client.delete(PODS, model::namespace(pod), model::name(pod), &options).await {
+                Ok(()) => return,
+                Err(error) if error.is_not_found() || error.is_conflict() => return,
+                Err(error) => tracing::warn!(pod = model::describe(pod), %error, "cannot delete the pod; retrying"),
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(Duration::from_secs(10));
+        }
+    }
+}

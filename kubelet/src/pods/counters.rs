@@ -1,0 +1,124 @@
+//! Counters for `/metrics` of the pods and containers started and terminated since the kubelet started, under Kubernetes' names.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+
+use super::model;
+
+/// What is counted together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    /// Name of the metric without its prefix.
+    pub metric: &'static str,
+    /// Type of container; empty for pods.
+    pub kind: &'static str,
+    /// Of what has ended.
+    pub exit_code: Option<i32>,
+}
+
+/// The counters. Each is there once it counted something.
+pub struct Started {
+    counts: Mutex<BTreeMap<Key, u64>>,
+    since: Timestamp,
+}
+
+impl Default for Started {
+    fn default() -> Self {
+        Self { counts: Mutex::default(), since: Timestamp::now() }
+    }
+}
+
+impl Started {
+    fn add(&self, metric: &'static str, kind: &'static str) {
+        *self.counts.lock().entry(Key { metric, kind, exit_code: None }).or_default() += 1;
+    }
+
+    /// A pod's sandbox was asked for, and could be had or not.
+    pub fn count_pod(&self, pod: &Pod, failed: bool) {
+        self.add("started_pods_total", "");
+        if has_own_users(pod) {
+            self.add("started_user_namespaced_pods_total", "");
+        }
+        if failed {
+            self.add("started_pods_errors_total", "");
+        }
+    }
+
+    /// A container was to start, and did or did not.
+    pub fn count_container(&self, pod: &Pod, name: &str, failed: bool) {
+        let kind = kind(pod, name);
+        self.add("started_containers_total", kind);
+        if !failed {
+            return;
+        }
+        self.add("started_containers_errors_total", kind);
+        if has_own_users(pod) {
+            self.add("started_user_namespaced_pods_errors_total", "");
+        }
+    }
+
+    /// A container has ended, so many nanoseconds after the epoch; not counted where that was before the kubelet's start.
+    pub fn count_end(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
+        if !self.is_older(finished_at) {
+            let key = Key { metric: "terminated_containers_total", kind: kind(pod, name), exit_code: Some(exit_code) };
+            *self.counts.lock().entry(key).or_default() += 1;
+        }
+    }
+
+    /// Whether something was before the kubelet's start, so many nanoseconds after the epoch.
+    pub fn is_older(&self, at: i64) -> bool {
+        i128::from(at) < self.since.as_nanosecond()
+    }
+
+    /// What was counted.
+    pub fn list(&self) -> Vec<(Key, u64)> {
+        self.counts.lock().iter().map(|(key, count)| (*key, *count)).collect()
+    }
+}
+
+fn kind(pod: &Pod, container: &str) -> &'static str {
+    match model::list_of(pod, container) {
+        "initContainers" => "init_container",
+        "ephemeralContainers" => "ephemeral_container",
+        _ => "container",
+    }
+}
+
+fn has_own_users(pod: &Pod) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_and_containers_are_counted_by_their_kind() {
+        let spec = json!({"hostUsers": false, "initContainers": [{"name": "i"}], "containers": [{"name": "c"}]});
+        let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+        let started = Started::default();
+        started.count_pod(&pod, false);
+        started.count_container(&pod, "i", false);
+        started.count_container(&pod, "c", true);
+        let wanted = [
+            ("started_containers_errors_total", "container", 1),
+            ("started_containers_total", "container", 1),
+            ("started_containers_total", "init_container", 1),
+            ("started_pods_total", "", 1),
+            ("started_user_namespaced_pods_errors_total", "", 1),
+            ("started_user_namespaced_pods_total", "", 1),
+        ];
+        let list = started.list();
+        assert_eq!(list.iter().map(|(key, count)| (key.metric, key.kind, *count)).collect::<Vec<_>>(), wanted);
+        started.count_end(&pod, "c", 139, i64::MAX);
+        started.count_end(&pod, "c", 139, 1);
+        let key = Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
+        assert!(started.list().contains(&(key, 1)), "what ended before the kubelet began is not counted");
+    }
+}

@@ -1,0 +1,92 @@
+//! Containers that are in the pod's status but that the runtime has lost, for example after a power-off. Pure.
+
+use jiff::Timestamp;
+use k8s_openapi::{
+    api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
+    apimachinery::pkg::apis::meta::v1::Time,
+};
+
+use super::model::{self, Observed, WorkerState};
+use crate::runtime::{Container, ContainerState};
+
+/// What identifiers begin with in the API.
+pub const SCHEME: &str = "kontiki://";
+
+impl Observed {
+    /// Adds lost containers as they were last seen: what has run does not run again where its policy forbids it.
+    ///
+    /// What is over loses its containers in order, and gets none back.
+    #[must_use]
+    pub fn recall(mut self, pod: &Pod) -> Self {
+        let Some(status) = &pod.status else { return self };
+        if model::is_over(pod) {
+            return self;
+        }
+        let all = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
+        let lost = all.into_iter().flatten().flatten().filter(|status| self.newest(&status.name).is_none());
+        let lost: Vec<_> = lost.filter_map(last_seen).collect();
+        self.containers.extend(lost);
+        self
+    }
+}
+
+impl WorkerState {
+    /// Records when each lost container was first found missing. Its real end is unknown, so this is reported as `finishedAt`.
+    pub fn note_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
+        let lists = pod.status.iter().flat_map(|status| {
+            [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
+        });
+        let statuses: Vec<&ContainerStatus> = lists.flatten().flatten().collect();
+        let has_id =
+            |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(|api_id| api_id.strip_prefix(SCHEME)) == Some(id);
+        // The API may still show a container as running after its replacement has started.
+        self.lost_at.retain(|id, _| {
+            observed.containers.iter().any(|container| container.id == *id)
+                || statuses.iter().any(|status| has_id(&status.container_id, id))
+        });
+        for lost in observed.containers.iter().filter(|container| container.state == ContainerState::Unknown) {
+            // A time that was reported before the kubelet restarted stays.
+            let states = statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
+            let end = states.filter_map(|state| state.terminated.as_ref()).find(|end| has_id(&end.container_id, &lost.id));
+            let reported = end.and_then(|end| end.finished_at.clone());
+            self.lost_at.entry(lost.id.clone()).or_insert(nanoseconds(Some(&reported.unwrap_or(Time(now)))).max(lost.started_at));
+        }
+    }
+}
+
+/// The container that a status tells of; none if it has not run.
+pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
+    let id = status.container_id.as_deref()?.strip_prefix(SCHEME)?;
+    let states = [&status.state, &status.last_state].into_iter().flatten();
+    let mut ends = states.clone().filter_map(|state| state.terminated.as_ref());
+    let end = ends.find(|end| end.container_id.as_deref() == status.container_id.as_deref());
+    let running = states.filter_map(|state| state.running.as_ref()).find_map(|running| running.started_at.as_ref());
+    let started_at = nanoseconds(end.and_then(|end| end.started_at.as_ref()).or(running));
+    let lost = ContainerStateTerminated::default();
+    let told = end.unwrap_or(&lost);
+    Some(Container {
+        id: id.to_owned(),
+        // It is none that is there.
+        sandbox_id: String::new(),
+        name: status.name.clone(),
+        attempt: u32::try_from(status.restart_count).unwrap_or(0),
+        image: status.image.clone(),
+        image_ref: status.image_id.clone(),
+        state: if end.is_some() { ContainerState::Exited } else { ContainerState::Unknown },
+        created_at: started_at,
+        started_at,
+        finished_at: nanoseconds(told.finished_at.as_ref()).max(started_at),
+        exit_code: told.exit_code,
+        reason: told.reason.clone().unwrap_or_default(),
+        message: told.message.clone().unwrap_or_default(),
+        pid: 0,
+        log_path: std::path::PathBuf::new(),
+        labels: Default::default(),
+        user: None,
+    })
+}
+
+fn nanoseconds(time: Option<&Time>) -> i64 {
+    let time = time.map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+    i64::try_from(time.as_nanosecond()).unwrap_or(0)
+}

@@ -1,0 +1,91 @@
+//! Sets the weights and limits of the QoS cgroups, the parents of the pods' cgroups.
+//!
+//! A cgroup's weight follows from its pods' requests. Pods without requests share what the others leave unused, however many they
+//! are.
+//!
+//! <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
+
+use std::{sync::Arc, time::Duration};
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_client::events::{EventType, Recorder};
+use tokio::sync::Notify;
+
+use super::{
+    config::{self, GROUPS},
+    model,
+    pod_list::Pods,
+    resize,
+};
+use crate::{Options, cgroups::Capacity, node, runtime::Resources};
+
+/// Pods come and change many at a time; between two looks is so much time.
+const REST: Duration = Duration::from_secs(1);
+/// Limits that a group does not take yet, because more is in use, are tried again after this time.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// What each of [`GROUPS`] gets; `room` is what the node has for its pods.
+fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
+    let burstable = pods.filter(|pod| config::qos_class(pod) == "Burstable");
+    let asked = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
+    let weight = |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };
+    let memory_limit = i64::try_from(room.memory_bytes).ok().filter(|bytes| *bytes > 0);
+    let all = Resources { memory_limit, ..weight(i64::try_from(room.cpu_millis).unwrap_or(i64::MAX)) };
+    [all, weight(asked), weight(0)]
+}
+
+/// Keeps the groups as the pods want them, who ring `changed`, for ever.
+pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
+    // What must always be left is for pods as well, who go before they take it.
+    let room = crate::allocatable::allocatable(&options.capacity, &options.configuration.reserved, &Default::default());
+    let (mut given, mut is_told) = (None, false);
+    loop {
+        let active: Vec<_> = pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect();
+        let wanted = resources(&room, active.iter());
+        if given.as_ref() != Some(&wanted) {
+            let mut has_all = true;
+            for (group, resources) in GROUPS.into_iter().zip(&wanted) {
+                if let Err(error) = options.runtime.limit_group(group, resources.clone()).await {
+                    tracing::debug!(cgroup = group, %error, "cannot set the limits of a QoS cgroup yet");
+                    has_all = false;
+                }
+            }
+            given = has_all.then_some(wanted);
+            if has_all && !std::mem::replace(&mut is_told, true) {
+                let (node, kind) = (node::reference(&options.node_name), EventType::Normal);
+                recorder.event(&node, kind, "NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
+            }
+        }
+        tokio::time::sleep(REST).await;
+        let wait = if given.is_some() { Duration::MAX } else { RETRY };
+        // Whatever woke it, it looks again.
+        let _ = tokio::time::timeout(wait, changed.notified()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn who_asks_for_nothing_gets_what_the_others_leave() {
+        let pod = |requests: serde_json::Value, limits: serde_json::Value| {
+            let container = json!({"name": "a", "resources": {"requests": requests, "limits": limits}});
+            Arc::new(serde_json::from_value::<Pod>(json!({"spec": {"containers": [container]}})).unwrap())
+        };
+        let whole = json!({"cpu": "2", "memory": "1Gi"});
+        let pods = [
+            pod(json!({"cpu": "250m"}), json!({})),
+            pod(json!({"cpu": "750m"}), json!({})),
+            pod(whole.clone(), whole),
+            pod(json!({}), json!({})),
+        ];
+        let room = Capacity { cpu_millis: 4000, memory_bytes: 1 << 30, pods: 110, ephemeral_storage_bytes: 0 };
+        let found = resources(&room, pods.iter());
+        assert_eq!(found.each_ref().map(|group| group.cpu_shares), [Some(4096), Some(1024), Some(2)]);
+        assert_eq!(found.each_ref().map(|group| group.memory_limit), [Some(1 << 30), None, None]);
+    }
+}

@@ -1,0 +1,144 @@
+//! Publishes a pod's status after each sync, and records events for waiting containers.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_client::events::EventType;
+use serde_json::Value;
+use tokio::sync::watch;
+
+use super::{
+    model::{self, Observed, WorkerState},
+    plan::{Action, Plan},
+    pull,
+    status::{Input, is_terminal},
+    worker::Worker,
+};
+use crate::runtime::ContainerState;
+
+impl Worker {
+    /// An event for each container that begins to wait for its next attempt.
+    pub(super) fn record_waiting_events(&self, pod: &Pod, plan: &Plan) {
+        let mut told = self.told.lock();
+        told.retain(|name, _| plan.waiting.contains_key(name));
+        for (name, (reason, message)) in &plan.waiting {
+            if told.get(name) == Some(message) {
+                continue;
+            }
+            told.insert(name.clone(), message.clone());
+            let Some(spec) = model::container(pod, name) else { continue };
+            let spec = spec.as_ref();
+            if reason == "CrashLoopBackOff" {
+                let text = format!("Back-off restarting failed container {name} in pod {}", model::describe(pod));
+                self.container_event(pod, spec, EventType::Warning, "BackOff", &text);
+            } else if reason == "ImagePullBackOff" {
+                self.container_event(pod, spec, EventType::Normal, "BackOff", pull::awaited(message));
+                self.container_event(pod, spec, EventType::Warning, "Failed", "Error: ImagePullBackOff");
+            }
+        }
+    }
+
+    /// Hands a new status to whoever sends it.
+    pub(super) fn report(
+        &self,
+        pod: &Pod,
+        observed: &Observed,
+        memory: &WorkerState,
+        plan: &Plan,
+        status: &watch::Sender<Value>,
+    ) {
+        // Once an end was told, it stays: containers that are gone say nothing more of it.
+        let was_told = model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
+        if observed.sandboxes.is_empty() && (was_told || model::is_over(pod)) {
+            return;
+        }
+        let mut waits = plan.waiting.clone();
+        for action in &plan.actions {
+            let Action::Start { container, .. } = action else { continue };
+            // Until the next attempt has come to something, a container waits for the reason that was told.
+            let told = told_reason(&status.borrow(), container);
+            waits.extend(told.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
+        }
+        for (name, failure) in memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod)) {
+            let fresh = failure.retry_at > Timestamp::now();
+            if fresh && failure.times <= 1 {
+                // The first look after a failure shows the failure itself.
+                waits.insert(name.clone(), (failure.reason.clone(), failure.message.clone()));
+            }
+        }
+        let now = Timestamp::now();
+        let mut built = Input { pod, observed, memory, waiting: &waits, node_ips: &self.options.node_ips, now }.build();
+        self.drivers.devices.add_health_to_status(model::uid(pod), &mut built);
+        self.drivers.claims.add_health_to_status(pod, &mut built);
+        status.send_if_modified(|before| {
+            let changed = without_times(before) != without_times(&built);
+            if changed {
+                *before = built;
+            }
+            changed
+        });
+    }
+}
+
+/// Why a container is started again that never came to its work.
+fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Option<(String, String)> {
+    let newest = observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
+    if let Some(message) = memory.failed_hooks.get(&newest.id) {
+        return Some(("PostStartHookError".to_owned(), message.clone()));
+    }
+    (newest.reason == "StartError").then(|| ("RunContainerError".to_owned(), newest.message.clone()))
+}
+
+/// Why a container waits by a status, if that says more than that it has yet to begin.
+fn told_reason(status: &Value, container: &str) -> Option<(String, String)> {
+    let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
+    let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
+    let waiting = &all.find(|status| status["name"] == container)?["state"]["waiting"];
+    Some((waiting["reason"].as_str()?.to_owned(), waiting["message"].as_str()?.to_owned()))
+}
+
+/// A status without what differs by the moment it was made at alone.
+fn without_times(status: &Value) -> Value {
+    let mut bare = status.clone();
+    for condition in bare["conditions"].as_array_mut().into_iter().flatten() {
+        if let Some(fields) = condition.as_object_mut() {
+            fields.remove("lastTransitionTime");
+        }
+    }
+    bare
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::ended;
+
+    #[test]
+    fn a_container_that_never_came_to_its_work_waits_for_the_reason() {
+        let mut newest = ended("a", 0, 1, 2);
+        let mut memory = WorkerState::default();
+        let reason = |newest: &crate::runtime::Container, memory: &WorkerState| {
+            let observed = Observed { containers: vec![newest.clone()], ..Observed::default() };
+            unstarted(&observed, memory, "a").map(|(reason, _)| reason)
+        };
+        assert_eq!(reason(&newest, &memory), None, "it has crashed");
+        memory.failed_hooks.insert(newest.id.clone(), "no".to_owned());
+        assert_eq!(reason(&newest, &memory).as_deref(), Some("PostStartHookError"));
+        newest.reason = "StartError".to_owned();
+        assert_eq!(reason(&newest, &WorkerState::default()).as_deref(), Some("RunContainerError"));
+    }
+
+    #[test]
+    fn a_container_that_is_tried_again_waits_for_what_was_told() {
+        let told = |waiting: Value| {
+            let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
+            told_reason(&status, "a")
+        };
+        let (reason, message) = ("CreateContainerConfigError", "secret \"nope\" not found");
+        assert_eq!(told(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
+        assert_eq!(told(json!({"reason": "ContainerCreating"})), None, "it was not tried yet");
+        assert_eq!(told_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
+        assert_eq!(told_reason(&Value::Null, "a"), None);
+    }
+}

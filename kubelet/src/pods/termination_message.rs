@@ -1,0 +1,69 @@
+//! Reads the termination messages of containers.
+//!
+//! <https://kubernetes.io/docs/tasks/debug/debug-application/determine-reason-pod-failure/>
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+
+use super::{
+    model::{self, Observed},
+    mounts,
+    worker::Worker,
+};
+use crate::runtime::{Container, ContainerState};
+
+/// Bytes of a message that are kept.
+const BYTES_MAX: u64 = 4096;
+/// Lines and bytes of a log that stand in for one.
+const OF_LOGS: (usize, usize) = (80, 2048);
+
+impl Worker {
+    /// Reads the messages of containers that have ended since the last look.
+    pub(super) fn read_messages(&self, pod: &Pod, observed: &Observed) {
+        let has_files = |container: &&Container| container.state == ContainerState::Exited && !container.sandbox_id.is_empty();
+        for container in observed.containers.iter().filter(has_files) {
+            if self.memory.lock().messages.contains_key(&container.id) {
+                continue;
+            }
+            let Some(spec) = model::container(pod, &container.name) else { continue };
+            let file = mounts::message_file(&self.options, pod, &container.name, container.attempt);
+            self.pods.started.count_end(pod, &container.name, container.exit_code, container.finished_at);
+            self.memory.lock().messages.insert(container.id.clone(), message(&file, &spec, container));
+        }
+    }
+}
+
+fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
+    // Nothing of it is an answer as well: the container never got as far as to have a file.
+    let left = beginning(file).unwrap_or_default();
+    let from_logs = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
+    if left.is_empty() && from_logs && container.exit_code != 0 {
+        return crate::server::last_lines(&container.log_path, OF_LOGS.0, OF_LOGS.1);
+    }
+    String::from_utf8_lossy(&left).into_owned()
+}
+
+/// The container may have made the file as long as it liked.
+fn beginning(file: &Path) -> io::Result<Vec<u8>> {
+    let mut left = Vec::new();
+    File::open(file)?.take(BYTES_MAX).read_to_end(&mut left)?;
+    Ok(left)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_message_of_any_length_costs_little() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(1 << 40).unwrap();
+        assert_eq!(beginning(file.path()).unwrap(), [0; 4096]);
+    }
+}

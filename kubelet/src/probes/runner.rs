@@ -1,0 +1,272 @@
+//! Runs a single probe against a container: exec, HTTP, TCP or gRPC.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use k8s_openapi::{
+    api::core::v1::{Container as ContainerSpec, ExecAction, GRPCAction, HTTPGetAction, HTTPHeader, Probe, TCPSocketAction},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
+use tokio::net::TcpStream;
+
+use super::http;
+use crate::{
+    pods::{back_off::in_words, environment::expand},
+    runtime::{ExecResult, Runtime, RuntimeError},
+};
+
+/// What a question brought.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// All is well.
+    Success,
+    /// It counts as well; the words go into an event.
+    Warning(String),
+    /// It is not; the words go into an event.
+    Failure(String),
+    /// The container could not be asked, which says nothing of it; the words go into an event.
+    Unasked(String),
+}
+
+/// How often somebody is asked who cannot be.
+const TRIES: usize = 3;
+/// Bytes of a command's output that its event has.
+const OUTPUT_BYTES_MAX: usize = 10 * 1024;
+
+/// Asks the probes of one container.
+#[derive(Clone)]
+pub struct ProbeRunner {
+    /// Runs commands.
+    pub runtime: Arc<dyn Runtime>,
+    /// The container.
+    pub container_id: String,
+    /// Address of the pod, or of the node where it shares the network.
+    pub address: IpAddr,
+    /// Its specification, for the names of ports.
+    pub spec: Arc<ContainerSpec>,
+}
+
+impl ProbeRunner {
+    /// Asks, at most `timeout`; again where that is not possible.
+    pub async fn run(&self, probe: &Probe, timeout: Duration) -> Outcome {
+        let mut outcome = self.once(probe, timeout).await;
+        for _ in 1..TRIES {
+            if matches!(outcome, Outcome::Unasked(_)) {
+                outcome = self.once(probe, timeout).await;
+            }
+        }
+        outcome
+    }
+
+    async fn once(&self, probe: &Probe, timeout: Duration) -> Outcome {
+        if let Some(action) = &probe.exec {
+            return self.exec(action, timeout).await;
+        }
+        let port = probe.http_get.as_ref().map(|action| &action.port).or(probe.tcp_socket.as_ref().map(|action| &action.port));
+        if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
+            return Outcome::Unasked(error);
+        }
+        let asked = async {
+            if let Some(action) = &probe.http_get {
+                self.http(action).await
+            } else if let Some(action) = &probe.tcp_socket {
+                self.connect(action).await.map(|()| None)
+            } else if let Some(action) = &probe.grpc {
+                self.grpc(action, timeout).await.map(|()| None)
+            } else {
+                Ok(None)
+            }
+        };
+        match tokio::time::timeout(timeout, asked).await {
+            Ok(Ok(None)) => Outcome::Success,
+            Ok(Ok(Some(warning))) => Outcome::Warning(warning),
+            Ok(Err(message)) => Outcome::Failure(message),
+            Err(_) => Outcome::Failure(self.timed_out(probe, timeout)),
+        }
+    }
+
+    fn timed_out(&self, probe: &Probe, timeout: Duration) -> String {
+        if let Some(action) = &probe.http_get {
+            let url = self.url(action).unwrap_or_default();
+            return format!("Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)");
+        }
+        match &probe.tcp_socket {
+            Some(action) => format!("dial tcp {}: i/o timeout", self.place(action).unwrap_or_default()),
+            None => format!("timeout: health rpc did not complete within {}", in_words(timeout)),
+        }
+    }
+
+    async fn exec(&self, action: &ExecAction, timeout: Duration) -> Outcome {
+        let command = command(&self.spec, action);
+        let words = command.join(" ");
+        told(&words, self.runtime.exec_sync(&self.container_id, command, timeout).await)
+    }
+
+    fn address(&self, host: Option<&String>, port: &IntOrString) -> Result<String, String> {
+        Ok(address(host, self.address, number(&self.spec, port)?))
+    }
+
+    fn place(&self, action: &TCPSocketAction) -> Result<String, String> {
+        self.address(action.host.as_ref(), &action.port)
+    }
+
+    fn url(&self, action: &HTTPGetAction) -> Result<String, String> {
+        let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
+        let path = action.path.as_deref().unwrap_or("/");
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        Ok(format!("{scheme}://{}{slash}{path}", self.address(action.host.as_ref(), &action.port)?))
+    }
+
+    /// A warning where the answer is good enough, but not what a probe is for.
+    async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>, String> {
+        let answer = http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await?;
+        match answer.status {
+            200..300 => Ok(None),
+            300..400 => {
+                let body = String::from_utf8_lossy(&answer.body);
+                Ok(Some(format!("Probe terminated redirects, Response body: {body}")))
+            }
+            status => Err(format!("HTTP probe failed with statuscode: {status}")),
+        }
+    }
+
+    async fn connect(&self, action: &TCPSocketAction) -> Result<(), String> {
+        let place = self.place(action)?;
+        let connected = TcpStream::connect(&place).await;
+        connected.map(drop).map_err(|error| {
+            let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
+            let words = if refused { "connect: connection refused".to_owned() } else { error.to_string() };
+            format!("dial tcp {place}: {words}")
+        })
+    }
+
+    /// Asks the health service.
+    async fn grpc(&self, action: &GRPCAction, timeout: Duration) -> Result<(), String> {
+        let address = (self.address, u16::try_from(action.port).map_err(|error| error.to_string())?);
+        super::grpc::check(address.into(), action.service.as_deref().unwrap_or_default(), timeout).await
+    }
+}
+
+/// The command of a probe. Of variables it knows what the specification itself says.
+fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
+    let variables = spec.env.iter().flatten();
+    let variables: Vec<_> =
+        variables.map(|variable| (variable.name.clone(), variable.value.clone().unwrap_or_default())).collect();
+    action.command.iter().flatten().map(|word| expand(word, &variables)).collect()
+}
+
+/// What a command has told by its end.
+fn told(command: &str, result: Result<ExecResult, RuntimeError>) -> Outcome {
+    match result {
+        Ok(result) if result.exit_code == 0 => Outcome::Success,
+        Ok(result) => {
+            let mut output = [result.stdout, result.stderr].concat();
+            output.truncate(OUTPUT_BYTES_MAX);
+            Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
+        }
+        Err(RuntimeError::Timeout(after)) => {
+            Outcome::Failure(format!("command timed out: {command:?} timed out after {}", in_words(after)))
+        }
+        Err(error) => Outcome::Unasked(error.to_string()),
+    }
+}
+
+/// Number of a port, which may be named.
+fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => {
+            let ports = spec.ports.as_deref().unwrap_or_default();
+            let named = ports.iter().find(|port| port.name.as_ref() == Some(name)).map(|port| port.container_port);
+            let number = named.map_or_else(|| name.parse(), Ok);
+            number.map_err(|_| format!("strconv.Atoi: parsing {name:?}: invalid syntax"))?
+        }
+    };
+    let known = u16::try_from(number).ok().filter(|number| *number > 0);
+    known.ok_or_else(|| format!("invalid port number: {number}"))
+}
+
+/// Where to ask: at the host that is named, or at the pod itself.
+fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
+    let host = host.filter(|host| !host.is_empty()).cloned().unwrap_or_else(|| pod.to_string());
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Sends a GET for a lifecycle hook; any answer will do.
+pub async fn get(asker: &ProbeRunner, action: &HTTPGetAction) -> Result<(), String> {
+    tell(&asker.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await
+}
+
+/// Asks, whatever the answer. A server without TLS is asked without it, and told no secrets.
+async fn tell(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
+    let asked = http::get(url, headers).await.map(drop);
+    let has_no_tls = asked.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
+    let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return asked };
+    let is_open = |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
+    let headers: Vec<_> = headers.iter().filter(is_open).cloned().collect();
+    http::get(&format!("http:{rest}"), &headers).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// A server that refuses everything, in plain HTTP; returns its port.
+    async fn refusing() -> u16 {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut request = [0; 4096];
+                let _ = client.read(&mut request).await;
+                let answer = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+                let _ = client.write_all(answer).await;
+            }
+        });
+        port
+    }
+
+    #[test]
+    fn a_command_knows_the_variables_that_are_written_down() {
+        let spec = json!({"name": "a", "env": [{"name": "FILE", "value": "/ready"}]});
+        let action = ExecAction { command: Some(["cat", "$(FILE)", "$(OTHER)"].map(str::to_owned).into()) };
+        assert_eq!(command(&serde_json::from_value(spec).unwrap(), &action), ["cat", "/ready", "$(OTHER)"]);
+    }
+
+    #[test]
+    fn who_could_not_be_asked_has_not_failed() {
+        let ended = |exit_code| Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() });
+        assert_eq!((told("x", ended(0)), told("x", ended(1))), (Outcome::Success, Outcome::Failure("no".to_owned())));
+        let late = "command timed out: \"cat /x\" timed out after 1s".to_owned();
+        assert_eq!(told("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))), Outcome::Failure(late));
+        let lost = Err(RuntimeError::Failed { operation: "exec", message: "no shim".to_owned() });
+        assert_eq!(told("x", lost), Outcome::Unasked("exec: no shim".to_owned()));
+    }
+
+    #[test]
+    fn ports_and_hosts_as_addresses_have_them() {
+        let spec = serde_json::from_value(json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]})).unwrap();
+        let port = |name: &str| number(&spec, &IntOrString::String(name.to_owned()));
+        assert_eq!((port("web"), port("81")), (Ok(80), Ok(81)));
+        assert_eq!(port("none"), Err("strconv.Atoi: parsing \"none\": invalid syntax".to_owned()));
+        assert_eq!(number(&spec, &IntOrString::Int(0)), Err("invalid port number: 0".to_owned()));
+        let pod = "::1".parse().unwrap();
+        assert_eq!(address(None, pod, 80), "[::1]:80");
+        assert_eq!(address(Some(&"web".to_owned()), pod, 80), "web:80");
+    }
+
+    #[tokio::test]
+    async fn a_hook_takes_any_answer() {
+        let port = refusing().await;
+        for scheme in ["http", "https"] {
+            assert_eq!(tell(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");
+        }
+        assert!(tell("http://127.0.0.1:1/", &[]).await.is_err(), "nobody listens");
+    }
+}

@@ -1,0 +1,47 @@
+//! Maintains the host routes to the sandboxes' addresses. The kernel deletes them when the node's address is removed, and does
+//! not restore them when it returns.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use super::{Embedded, LOOK_PERIOD, blocking};
+use crate::network::{pod, route_table};
+
+/// How long a pod may be out of reach. That is only a look; all are set again now and then.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// What ways to these sandboxes lead to.
+fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::Range> {
+    pods.iter().flat_map(|(_, addresses)| addresses).map(|address| (*address, 32))
+}
+
+impl Embedded {
+    /// Sets the ways that are missing, at the start and whenever they are.
+    pub(super) async fn maintain_routes(self) {
+        let (mut set, mut told): (Option<Instant>, _) = (None, String::new());
+        loop {
+            let pods = self.shared.state.connected();
+            let is_due = set.is_none_or(|set| set.elapsed() >= LOOK_PERIOD);
+            let node_addresses = self.shared.options.node_addresses.clone();
+            let kept = blocking("restore pod routes", move || {
+                let is_needed = !pods.is_empty() && (is_due || route_table::lacks(ranges(&pods)));
+                if is_needed {
+                    pod::restore_routes(pods, node_addresses)?;
+                }
+                Ok(is_needed)
+            });
+            match kept.await {
+                Ok(true) => (set, told) = (Some(Instant::now()), String::new()),
+                Ok(false) => {}
+                Err(error) if error.to_string() == told => {}
+                Err(error) => {
+                    tracing::warn!(%error, "pods may be unreachable; retrying");
+                    told = error.to_string();
+                }
+            }
+            tokio::time::sleep(PATIENCE).await;
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Protects the shim's executable from containers.
+//!
+//! A container's process starts out as the shim. A container can therefore execute the shim as `/proc/self/exe`, and the
+//! container's root user owns that file. Because the shim starts every pod on the node, it is run through a read-only mount.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context;
+use nix::{
+    mount::{MsFlags, mount},
+    sys::statvfs::{FsFlags, statvfs},
+};
+
+/// Shows a program in a folder, and returns where. One that an earlier kubelet has shown there stays.
+pub fn show(program: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
+    let at = folder.join(program.file_name().context("the shim's path has no file name")?);
+    if is_shown(&at) {
+        return Ok(at);
+    }
+    fs::create_dir_all(folder)?;
+    // The root of a pod with users of its own runs it as well.
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    // What is there may be the program itself, shown by a kubelet that ended before it was protected: it must not be cut.
+    if !at.try_exists()? {
+        File::create(&at)?;
+    }
+    let nothing = None::<&str>;
+    mount(Some(program), &at, nothing, MsFlags::MS_BIND, nothing)?;
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount(nothing, &at, nothing, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | flags, nothing)?;
+    Ok(at)
+}
+
+fn is_shown(at: &Path) -> bool {
+    statvfs(at).is_ok_and(|place| place.flags().contains(FsFlags::ST_RDONLY))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use nix::mount::{MntFlags, umount2};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn nobody_changes_the_program_by_the_name_that_containers_have_for_it() {
+        let place = tempfile::tempdir().unwrap();
+        let program = place.path().join("shim");
+        fs::copy("/bin/true", &program).unwrap();
+        let shown = show(&program, &place.path().join("shown")).unwrap();
+        assert_eq!(show(&program, &place.path().join("shown")).unwrap(), shown);
+        assert!(std::process::Command::new(&shown).status().unwrap().success());
+        assert!(fs::set_permissions(&shown, fs::Permissions::from_mode(0o0)).is_err() && fs::write(&shown, "").is_err());
+        umount2(&shown, MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(fs::metadata(&shown).unwrap().len(), 0, "it was mounted once");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_kubelet_that_ended_halfway_does_not_cost_the_program() {
+        let place = tempfile::tempdir().unwrap();
+        let (program, folder) = (place.path().join("shim"), place.path().join("shown"));
+        let at = folder.join("shim");
+        fs::write(&program, "program").unwrap();
+        fs::create_dir(&folder).unwrap();
+        File::create(&at).unwrap();
+        mount(Some(&program), &at, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        assert_eq!(fs::read(show(&program, &folder).unwrap()).unwrap(), b"program");
+        for _ in 0..2 {
+            umount2(&at, MntFlags::MNT_DETACH).unwrap();
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A runtime wrapper that counts and times operations.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use tokio::{net::TcpStream, sync::broadcast, time::Instant};
+
+use super::{
+    Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
+    RegistryAuth, Resources, Runtime, RuntimeError, Sandbox, SandboxConfig, SandboxStats,
+};
+use crate::{images::Found, metrics};
+
+/// Does what another runtime does.
+pub struct Instrumented(pub Arc<dyn Runtime>);
+
+/// Under the name that Kubernetes' kubelet has for the operation.
+async fn timed<T>(name: &'static str, work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
+    let began = Instant::now();
+    let result = work.await;
+    metrics::runtime_operation(name, result.is_err(), began.elapsed());
+    result
+}
+
+#[async_trait]
+impl Runtime for Instrumented {
+    fn version(&self) -> String {
+        self.0.version()
+    }
+
+    async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
+        let (began, handler) = (Instant::now(), config.runtime_handler.clone());
+        let result = timed("run_podsandbox", self.0.run_sandbox(config)).await;
+        metrics::sandbox_run(&handler, result.is_err(), began.elapsed());
+        result
+    }
+
+    async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
+        timed("stop_podsandbox", self.0.stop_sandbox(id)).await
+    }
+
+    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
+        timed("remove_podsandbox", self.0.remove_sandbox(id)).await
+    }
+
+    async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError> {
+        timed("podsandbox_status", self.0.pod_state(uid)).await
+    }
+
+    async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
+        timed("list_podsandbox", self.0.list_sandboxes()).await
+    }
+
+    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
+        timed("create_container", self.0.create_container(sandbox_id, config)).await
+    }
+
+    async fn start_container(&self, id: &str) -> Result<(), RuntimeError> {
+        timed("start_container", self.0.start_container(id)).await
+    }
+
+    async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
+        timed("stop_container", self.0.stop_container(id, grace)).await
+    }
+
+    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
+        timed("remove_container", self.0.remove_container(id)).await
+    }
+
+    async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError> {
+        timed("list_containers", self.0.list_containers()).await
+    }
+
+    async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError> {
+        timed("reopen_container_log", self.0.reopen_log(id)).await
+    }
+
+    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
+        timed("exec_sync", self.0.exec_sync(id, command, timeout)).await
+    }
+
+    async fn exec(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError> {
+        timed("exec", self.0.exec(id, request)).await
+    }
+
+    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
+        timed("attach", self.0.attach(id, stdin)).await
+    }
+
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<TcpStream, RuntimeError> {
+        timed("port_forward", self.0.connect(sandbox_id, port)).await
+    }
+
+    async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
+        timed("update_container", self.0.update_container(id, resources)).await
+    }
+
+    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
+        timed("update_container", self.0.pin_container(id, cpus)).await
+    }
+
+    async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
+        timed("update_podsandbox_resources", self.0.update_sandbox(id, resources)).await
+    }
+
+    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
+        self.0.limit_group(group, resources).await
+    }
+
+    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError> {
+        self.0.mount_image(image, at).await
+    }
+
+    async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
+        timed("podsandbox_stats", self.0.sandbox_stats(id)).await
+    }
+
+    async fn node_stats(&self) -> Result<NodeStats, RuntimeError> {
+        timed("image_fs_info", self.0.node_stats()).await
+    }
+
+    async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
+        timed("container_stats", self.0.container_stats(id)).await
+    }
+
+    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+        self.0.container_details(id).await
+    }
+
+    fn events(&self) -> broadcast::Receiver<String> {
+        self.0.events()
+    }
+
+    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+        timed("pull_image", self.0.pull_image(image, auth, found)).await
+    }
+
+    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
+        timed("image_status", self.0.image_status(image)).await
+    }
+
+    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        timed("list_images", self.0.list_images()).await
+    }
+
+    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
+        timed("remove_image", self.0.remove_image(image)).await
+    }
+}

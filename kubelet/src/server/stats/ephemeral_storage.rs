@@ -1,0 +1,67 @@
+//! Ephemeral storage that pods use besides their writable layers: logs, and volumes that the kubelet creates.
+
+use std::{path::PathBuf, sync::Arc};
+
+use futures::{
+    future,
+    stream::{self, StreamExt},
+};
+use k8s_openapi::api::core::v1::{Pod, Volume};
+
+use super::{AT_ONCE, PodStats};
+use crate::{Options, dir_size, disk, runtime::FileSystem, volumes};
+
+/// Of one pod.
+#[derive(Default)]
+pub struct EphemeralUsage {
+    /// Bytes and files of its containers' logs, in the order of its containers.
+    pub logs: Vec<(u64, u64)>,
+    /// Its volumes.
+    pub volumes: Vec<VolumeUsage>,
+}
+
+/// One volume.
+pub struct VolumeUsage {
+    /// Its name in the pod.
+    pub name: String,
+    /// Bytes and files.
+    pub size: (u64, u64),
+    /// What its file system has.
+    pub room: FileSystem,
+    /// Whether it lies on the node's own disk, where it takes the room of others.
+    pub takes_room: bool,
+}
+
+/// Measures all pods anew.
+pub async fn measure(options: &Options, pods: &mut [PodStats]) {
+    let one = |one: &PodStats| {
+        let logs = one.containers.iter().map(|(container, _)| container.log_path.parent().map(PathBuf::from).unwrap_or_default());
+        of_pod(options.root.clone(), Arc::clone(&one.pod), logs.collect())
+    };
+    let looks: Vec<_> = pods.iter().map(one).collect();
+    let found: Vec<_> = stream::iter(looks).buffered(AT_ONCE).collect().await;
+    for (pod, kept) in pods.iter_mut().zip(found) {
+        pod.kept = kept;
+    }
+}
+
+async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
+    let all = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    let own = all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
+    let volumes = own.map(|(volume, folder)| measured(volume, folder));
+    let (logs, volumes) = future::join(future::join_all(logs.into_iter().map(dir_size::of)), future::join_all(volumes)).await;
+    EphemeralUsage { logs, volumes }
+}
+
+async fn measured(volume: &Volume, folder: PathBuf) -> VolumeUsage {
+    let place = folder.clone();
+    let room = tokio::task::spawn_blocking(move || disk::file_system(&place)).await.unwrap_or_default();
+    let on_disk =
+        volume.empty_dir.as_ref().is_some_and(|empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()));
+    VolumeUsage {
+        name: volume.name.clone(),
+        size: dir_size::of(folder).await,
+        room,
+        takes_room: on_disk || volume.config_map.is_some(),
+    }
+}

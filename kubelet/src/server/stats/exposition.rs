@@ -1,0 +1,261 @@
+//! Renders stats as Prometheus metrics: `/metrics/resource`, which metrics-server reads, and the kubelet's own.
+
+use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_api::version;
+use rustls::sign::CertifiedKey;
+
+use super::{Stats, gather};
+use crate::{
+    Options,
+    pods::{Pods, counters::Key, model},
+    runtime::FileSystem,
+    volumes::plugin_name,
+};
+
+/// One metric with its samples.
+pub(super) struct Metric {
+    name: Cow<'static, str>,
+    kind: &'static str,
+    help: &'static str,
+    /// Labels as they are written, value.
+    samples: Vec<(String, f64)>,
+}
+
+impl Metric {
+    pub(super) fn new(name: impl Into<Cow<'static, str>>, kind: &'static str, help: &'static str) -> Self {
+        Self { name: name.into(), kind, help, samples: Vec::new() }
+    }
+
+    /// Whether there is nothing to tell.
+    pub(super) fn is_empty(&self) -> bool {
+        self.samples.is_empty()
+    }
+
+    pub(super) fn add(&mut self, labels: &[(&str, &str)], value: f64) {
+        let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+        self.samples.push((if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) }, value));
+    }
+}
+
+pub(super) fn write(metrics: &[Metric], milliseconds: Option<i64>) -> String {
+    let mut text = String::new();
+    for metric in metrics {
+        // Writing to a String cannot fail.
+        let _ = writeln!(text, "# HELP {} {}\n# TYPE {} {}", metric.name, metric.help, metric.name, metric.kind);
+        for (labels, value) in &metric.samples {
+            let at = milliseconds.map(|at| format!(" {at}")).unwrap_or_default();
+            let _ = writeln!(text, "{}{labels} {value}{at}", metric.name);
+        }
+    }
+    text
+}
+
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
+pub(super) fn number(value: u64) -> f64 {
+    value as f64
+}
+
+pub(super) fn seconds(nanoseconds: u64) -> f64 {
+    number(nanoseconds) / 1e9
+}
+
+/// What a metrics server reads.
+pub async fn resource(options: &Options, pods: &Pods) -> String {
+    let figures = gather(options, pods).await;
+    write(&resources(&figures), Some(figures.at.as_millisecond()))
+}
+
+fn resources(figures: &Stats) -> Vec<Metric> {
+    let counter = |name, help| Metric::new(name, "counter", help);
+    let gauge = |name, help| Metric::new(name, "gauge", help);
+    let mut container_cpu =
+        counter("container_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the container in core-seconds");
+    let mut container_memory =
+        gauge("container_memory_working_set_bytes", "[STABLE] Current working set of the container in bytes");
+    let mut container_start =
+        gauge("container_start_time_seconds", "[STABLE] Start time of the container since unix epoch in seconds");
+    let mut node_cpu =
+        counter("node_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the node in core-seconds");
+    let mut node_memory = gauge("node_memory_working_set_bytes", "[STABLE] Current working set of the node in bytes");
+    let mut pod_cpu = counter("pod_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the pod in core-seconds");
+    let mut pod_memory = gauge("pod_memory_working_set_bytes", "[STABLE] Current working set of the pod in bytes");
+    let mut container_swap = gauge("container_swap_usage_bytes", "[ALPHA] Current amount of the container swap usage in bytes");
+    let mut node_swap = gauge("node_swap_usage_bytes", "[ALPHA] Current swap usage of the node in bytes");
+    let mut pod_swap = gauge("pod_swap_usage_bytes", "[ALPHA] Current amount of the pod swap usage in bytes");
+    let mut failed =
+        gauge("resource_scrape_error", "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise");
+    for one in &figures.pods {
+        let pod = [("namespace", model::namespace(&one.pod)), ("pod", model::name(&one.pod))];
+        for (container, stats) in &one.containers {
+            let labels = [("container", container.name.as_str()), pod[0], pod[1]];
+            container_cpu.add(&labels, seconds(stats.usage.cpu_nanoseconds));
+            container_memory.add(&labels, number(stats.usage.memory_working_set));
+            container_swap.add(&labels, number(stats.usage.memory_swap));
+            container_start.add(&labels, seconds(u64::try_from(container.started_at).unwrap_or(0)));
+        }
+        pod_cpu.add(&pod, seconds(one.sandbox.usage.cpu_nanoseconds));
+        pod_memory.add(&pod, number(one.sandbox.usage.memory_working_set));
+        pod_swap.add(&pod, number(one.sandbox.usage.memory_swap));
+    }
+    node_cpu.add(&[], seconds(figures.node.node.cpu_nanoseconds));
+    node_memory.add(&[], number(figures.node.node.memory_working_set));
+    node_swap.add(&[], number(figures.node.node.memory_swap));
+    failed.add(&[], 0.0);
+    let containers = [container_cpu, container_memory, container_swap, container_start];
+    containers.into_iter().chain([node_cpu, node_memory, node_swap, pod_cpu, pod_memory, pod_swap, failed]).collect()
+}
+
+/// The kubelet's own.
+pub async fn kubelet(options: &Options, pods: &Pods) -> String {
+    let figures = gather(options, pods).await;
+    let mut name = Metric::new("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
+    name.add(&[("node", &options.node_name)], 1.0);
+    let mut running = Metric::new("kubelet_running_pods", "gauge", "[BETA] Number of pods that have a running pod sandbox");
+    running.add(&[], number(figures.pods.len() as u64));
+    let mut containers = Metric::new("kubelet_running_containers", "gauge", "[ALPHA] Number of containers currently running");
+    let count: usize = figures.pods.iter().map(|one| one.containers.len()).sum();
+    containers.add(&[("container_state", "running")], number(count as u64));
+    let mut build = Metric::new("kubernetes_build_info", "gauge", "[ALPHA] Always 1, labeled with the node's Kubernetes version");
+    let labels =
+        [("compiler", "rustc"), ("git_version", version::GIT_VERSION), ("major", version::MAJOR), ("minor", version::MINOR)];
+    build.add(&labels, 1.0);
+    let mut metrics = vec![name, running, containers, build, total_volumes(&pods.list(), &figures)];
+    metrics.extend(certificate(&(options.certificate)(), figures.at));
+    metrics.extend(started(&pods.started.list()));
+    metrics.extend(volumes(&figures));
+    write(&metrics, None)
+}
+
+/// Volumes that pods want, and those of pods that are there, by who brings them.
+fn total_volumes(pods: &[Arc<Pod>], figures: &Stats) -> Metric {
+    let help = "[ALPHA] Number of volumes in Volume Manager";
+    let mut metric = Metric::new("volume_manager_total_volumes", "gauge", help);
+    let there = figures.pods.iter().map(|one| &one.pod).cloned().collect::<Vec<_>>();
+    for (state, pods) in [("desired_state_of_world", pods), ("actual_state_of_world", &there)] {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for volume in pods.iter().flat_map(|pod| pod.spec.as_ref()?.volumes.as_ref()).flatten() {
+            *counts.entry(plugin_name(volume)).or_default() += 1;
+        }
+        for (plugin, count) in counts {
+            metric.add(&[("plugin_name", &plugin), ("state", state)], number(count));
+        }
+    }
+    metric
+}
+
+/// How long the node's certificate holds: whoever renews it too late loses the node.
+fn certificate(own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
+    let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?).ok()?.1.validity().not_after.timestamp();
+    let help = "[ALPHA] Gauge of the TTL (time-to-live) of the Kubelet's client certificate, in seconds";
+    let mut metric = Metric::new("kubelet_certificate_manager_client_ttl_seconds", "gauge", help);
+    #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
+    metric.add(&[], (ends - now.as_second()) as f64);
+    Some(metric)
+}
+
+/// Counters of what was started and has ended.
+fn started(list: &[(Key, u64)]) -> Vec<Metric> {
+    let mut metrics: Vec<Metric> = Vec::new();
+    for (Key { metric, kind, exit_code }, count) in list {
+        let name = format!("kubelet_{metric}");
+        if metrics.last().is_none_or(|metric| metric.name != name) {
+            let help = "[ALPHA] Cumulative number of pods and containers that started, failed to start or terminated";
+            metrics.push(Metric::new(name, "counter", help));
+        }
+        let code = exit_code.map(|code| code.to_string());
+        let mut labels = vec![("container_type", *kind)];
+        labels.retain(|(_, kind)| !kind.is_empty());
+        labels.extend(code.as_deref().map(|code| ("exit_code", code)));
+        metrics.iter_mut().last().into_iter().for_each(|metric| metric.add(&labels, number(*count)));
+    }
+    metrics
+}
+
+/// How full the volumes of claims are, as dashboards and alerts ask for it.
+fn volumes(figures: &Stats) -> Vec<Metric> {
+    let all = || figures.pods.iter().flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)));
+    let metric = |name, help, value: fn(&FileSystem) -> u64| {
+        let mut metric = Metric::new(name, "gauge", help);
+        for (namespace, figures) in all() {
+            metric.add(&[("namespace", namespace), ("persistentvolumeclaim", &figures.claim)], number(value(&figures.room)));
+        }
+        metric
+    };
+    let bytes_used = |room: &FileSystem| room.capacity_bytes.saturating_sub(room.available_bytes);
+    let words = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates the volume is unhealthy, 0 indicates \
+                 volume is healthy";
+    let mut health = Metric::new("kubelet_volume_stats_health_status_abnormal", "gauge", words);
+    for (namespace, figures) in all() {
+        if let Some(is_abnormal) = figures.is_abnormal {
+            let labels = [("namespace", namespace), ("persistentvolumeclaim", figures.claim.as_str())];
+            health.add(&labels, number(u64::from(is_abnormal)));
+        }
+    }
+    vec![
+        health,
+        metric("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |room| {
+            room.available_bytes
+        }),
+        metric("kubelet_volume_stats_capacity_bytes", "[ALPHA] Capacity in bytes of the volume", |room| room.capacity_bytes),
+        metric("kubelet_volume_stats_inodes", "[ALPHA] Maximum number of inodes in the volume", |room| room.inodes),
+        metric("kubelet_volume_stats_inodes_free", "[ALPHA] Number of free inodes in the volume", |room| room.inodes_free),
+        metric("kubelet_volume_stats_inodes_used", "[ALPHA] Number of used inodes in the volume", |room| {
+            room.inodes.saturating_sub(room.inodes_free)
+        }),
+        metric("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", bytes_used),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        runtime::{NodeStats, SandboxStats, Usage},
+        server::stats::{ClaimStats, EphemeralUsage, PodStats},
+    };
+
+    #[test]
+    fn what_a_metrics_server_reads() {
+        let mut pod = Pod::default();
+        pod.metadata.name = Some("web".into());
+        pod.metadata.namespace = Some("n".into());
+        let usage = Usage { cpu_nanoseconds: 1_500_000_000, memory_working_set: 4096, ..Usage::default() };
+        let figures = Stats {
+            node: NodeStats { node: usage, ..NodeStats::default() },
+            pods: vec![PodStats {
+                pod: Arc::new(pod),
+                sandbox: SandboxStats { usage, ..SandboxStats::default() },
+                containers: Vec::new(),
+                started_at: 0,
+                claims: vec![ClaimStats {
+                    volume: "data".into(),
+                    claim: "c".into(),
+                    room: FileSystem { capacity_bytes: 100, available_bytes: 30, ..FileSystem::default() },
+                    is_abnormal: Some(true),
+                }],
+                kept: EphemeralUsage::default(),
+            }],
+            memory_bytes: 0,
+            node_name: "a".into(),
+            at: jiff::Timestamp::UNIX_EPOCH,
+        };
+        let key = |metric, kind, exit_code| Key { metric, kind, exit_code };
+        let counts = [
+            (key("started_pods_total", "", None), 3),
+            (key("started_containers_total", "container", None), 4),
+            (key("terminated_containers_total", "container", Some(139)), 1),
+        ];
+        let text = write(&started(&counts), None);
+        assert!(text.contains("{container_type=\"container\",exit_code=\"139\"} 1\n"), "{text}");
+        assert!(text.contains("\nkubelet_started_pods_total 3\n"), "{text}");
+        assert!(text.contains("\nkubelet_started_containers_total{container_type=\"container\"} 4\n"), "{text}");
+        let text = write(&volumes(&figures), None);
+        assert!(text.contains("kubelet_volume_stats_used_bytes{namespace=\"n\",persistentvolumeclaim=\"c\"} 70\n"), "{text}");
+        assert!(text.contains("health_status_abnormal{namespace=\"n\",persistentvolumeclaim=\"c\"} 1\n"), "{text}");
+        let text = write(&resources(&figures), Some(7));
+        assert!(text.contains("pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"web\"} 1.5 7\n"), "{text}");
+        assert!(text.contains("# TYPE node_memory_working_set_bytes gauge\nnode_memory_working_set_bytes 4096 7\n"), "{text}");
+    }
+}

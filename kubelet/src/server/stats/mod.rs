@@ -1,0 +1,191 @@
+//! Stats of the node and its pods, gathered once per request and rendered as JSON or as metrics.
+
+mod cadvisor;
+mod claims;
+mod container_details;
+mod ephemeral_storage;
+mod exposition;
+mod rates;
+mod summary;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+
+use futures::{
+    future,
+    stream::{self, StreamExt},
+};
+use http::Response;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+
+pub use self::{
+    cadvisor::cadvisor,
+    exposition::{kubelet, resource},
+    rates::Rates,
+    summary::summary,
+};
+use self::{claims::ClaimStats, ephemeral_storage::EphemeralUsage};
+use super::Body;
+use crate::{
+    Options,
+    configuration::told,
+    eviction::thresholds::{DEFAULTS, Thresholds},
+    pods::{Pods, model},
+    runtime::{Container, ContainerState, ContainerStats, NodeStats, SandboxState, SandboxStats},
+};
+
+/// One pod's.
+pub struct PodStats {
+    /// The pod.
+    pub pod: Arc<Pod>,
+    /// Of all its containers together.
+    pub sandbox: SandboxStats,
+    /// Of each that runs.
+    pub containers: Vec<(Container, ContainerStats)>,
+    /// Nanoseconds since the epoch.
+    pub started_at: i64,
+    /// How full the volumes of its claims are.
+    pub claims: Vec<ClaimStats>,
+    /// What else it keeps on the node, where somebody asked.
+    pub kept: EphemeralUsage,
+}
+
+/// Everything's.
+pub struct Stats {
+    /// The node's.
+    pub node: NodeStats,
+    /// The pods'.
+    pub pods: Vec<PodStats>,
+    /// Memory of the node, bytes.
+    pub memory_bytes: u64,
+    /// Name of the node.
+    pub node_name: String,
+    /// When they were gathered.
+    pub at: jiff::Timestamp,
+}
+
+/// Pods that are looked at at the same time: some may be slow to answer.
+const AT_ONCE: usize = 8;
+
+/// Looks at everything that runs. What ends meanwhile is left out.
+async fn gather(options: &Options, pods: &Pods) -> Stats {
+    let runtime = &options.runtime;
+    let sandboxes = runtime.list_sandboxes().await.unwrap_or_default();
+    let running = runtime.list_containers().await.unwrap_or_default();
+    let known: HashMap<_, _> = pods.list().into_iter().map(|pod| (model::uid(&pod).to_owned(), pod)).collect();
+    let ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
+    let looks = ready.filter_map(|sandbox| {
+        let pod = Arc::clone(known.get(&sandbox.pod_uid)?);
+        let inside = running.iter().filter(|container| container.sandbox_id == sandbox.id);
+        let inside: Vec<_> = inside.filter(|container| container.state == ContainerState::Running).cloned().collect();
+        let claims = pods.claims_of(&sandbox.pod_uid);
+        Some(async move {
+            let stats = runtime.sandbox_stats(&sandbox.id).await.ok()?;
+            let mut containers = Vec::new();
+            for container in inside {
+                if let Ok(stats) = runtime.container_stats(&container.id).await {
+                    containers.push((container, stats));
+                }
+            }
+            containers.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
+            let (started_at, claims) = (sandbox.created_at, claims::measure(claims).await);
+            Some(PodStats { pod, sandbox: stats, containers, started_at, claims, kept: EphemeralUsage::default() })
+        })
+    });
+    // Made before any of them begins: a stream of closures would borrow too much for a task of its own.
+    let looks: Vec<_> = looks.collect();
+    let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(AT_ONCE).filter_map(future::ready).collect().await;
+    figures.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
+    Stats {
+        node: runtime.node_stats().await.unwrap_or_default(),
+        pods: figures,
+        memory_bytes: options.capacity.memory_bytes,
+        node_name: options.node_name.clone(),
+        at: jiff::Timestamp::now(),
+    }
+}
+
+/// Metrics, as scrapers take them.
+pub fn text(metrics: &str) -> Response<Body> {
+    let mut response = super::text(http::StatusCode::OK, metrics);
+    let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert("content-type", kind);
+    response
+}
+
+/// What the kubelet was started with, in the words of its configuration.
+pub fn configuration(options: &Options) -> Value {
+    let configuration = &options.configuration;
+    let in_words = |span: std::time::Duration| format!("{}s", span.as_secs());
+    let eviction = &configuration.eviction;
+    let thresholds = |thresholds: &Thresholds| -> BTreeMap<_, _> {
+        thresholds.iter().map(|(signal, least)| (signal.name(), least.to_string())).collect()
+    };
+    let mut hard = thresholds(&eviction.hard);
+    for (name, _) in DEFAULTS {
+        // Left out, it would be the default again to whoever takes this for a file.
+        hard.entry(name).or_insert_with(|| "0%".to_owned());
+    }
+    let soft = eviction.soft.iter().map(|(signal, (least, _))| (*signal, *least)).collect();
+    let patience: BTreeMap<_, _> =
+        eviction.soft.iter().map(|(signal, (_, patience))| (signal.name(), in_words(*patience))).collect();
+    let shutdown = configuration
+        .shutdown
+        .iter()
+        .map(|period| json!({ "priority": period.priority, "shutdownGracePeriodSeconds": period.grace.as_secs() }));
+    let own = json!({
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "clusterDomain": options.cluster_domain,
+        "clusterDNS": options.cluster_dns.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "maxPods": options.capacity.pods,
+        "podPidsLimit": configuration.pod_pids_max.unwrap_or(-1),
+        "kubeReserved": configuration.reserved[0].describe(),
+        "systemReserved": configuration.reserved[1].describe(),
+        "port": options.listen.port(),
+        "allowedUnsafeSysctls": configuration.unsafe_sysctls,
+        "crashLoopBackOff": { "maxContainerRestartPeriod": in_words(configuration.restart_wait_max) },
+        "cpuManagerPolicy": if configuration.cpu_policy.is_exclusive { "static" } else { "none" },
+        "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() { "Static" } else { "None" },
+        "memorySwap": { "swapBehavior": if configuration.limited_swap { "LimitedSwap" } else { "NoSwap" } },
+        "singleProcessOOMKill": configuration.kills_singly,
+        "protectKernelDefaults": configuration.protects_kernel,
+        "topologyManagerPolicy": configuration.placement.policy.name(),
+        "topologyManagerScope": if configuration.placement.is_per_pod { "pod" } else { "container" },
+        "containerLogMaxSize": configuration.logs.bytes_max.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string()),
+        "containerLogMaxFiles": configuration.logs.files_max,
+        "containerLogMonitorInterval": in_words(configuration.logs_period),
+        "enableSystemLogHandler": configuration.system_logs,
+        "enableSystemLogQuery": configuration.log_query,
+        "seccompDefault": configuration.seccomp_default,
+        "staticPodPath": configuration.static_pods,
+        "shutdownGracePeriodByPodPriority": shutdown.collect::<Vec<_>>(),
+    });
+    let images_and_eviction = json!({
+        "evictionHard": hard,
+        "evictionSoft": thresholds(&soft),
+        "evictionSoftGracePeriod": patience,
+        "evictionMinimumReclaim": thresholds(&eviction.reclaim),
+        "evictionMaxPodGracePeriod": eviction.grace_max.as_secs(),
+        "evictionPressureTransitionPeriod": in_words(eviction.transition),
+        "imageGCHighThresholdPercent": configuration.images.high,
+        "imageGCLowThresholdPercent": configuration.images.low,
+        "imageMinimumGCAge": in_words(configuration.images.age_min),
+        "imageMaximumGCAge": in_words(configuration.images.age_max.unwrap_or_default()),
+        "serializeImagePulls": configuration.pulls_max == 1,
+        "maxParallelImagePulls": configuration.pulls_max,
+        "imagePullCredentialsVerificationPolicy": configuration.verification.policy(),
+    });
+    let mut told = told();
+    told.extend(
+        [own, images_and_eviction]
+            .iter()
+            .filter_map(Value::as_object)
+            .flatten()
+            .map(|(name, value)| (name.clone(), value.clone())),
+    );
+    json!({ "kubeletconfig": told })
+}

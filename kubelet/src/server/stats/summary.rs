@@ -1,0 +1,295 @@
+//! The Summary API, `/stats/summary`. Values that are not measured are omitted.
+
+use std::fs;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{ClaimStats, PodStats, Rates, Stats, ephemeral_storage, ephemeral_storage::VolumeUsage, gather};
+use crate::{
+    Options, eviction,
+    network::traffic,
+    pods::{Pods, model},
+    runtime::{Container, ContainerStats, FileSystem, Network, Pressure, Stall, Usage},
+};
+
+/// The figures, as `kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary` shows them.
+pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Value {
+    let mut figures = gather(options, pods).await;
+    ephemeral_storage::measure(options, &mut figures.pods).await;
+    let now = figures.at;
+    rates.lock().update(now, usages(&mut figures));
+    let mut summary = render(&figures);
+    add_own(&mut summary["node"], &time(now));
+    summary
+}
+
+/// Adds what the kernel tells of the node beside its groups: when it began, its interfaces, its processes.
+fn add_own(node: &mut Value, at: &str) {
+    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
+    let began = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
+    node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
+    let carried = read("/proc/net/dev");
+    // Those of pods are counted with them.
+    let is_own = |name: &str| name != "lo" && !name.starts_with("veth");
+    let own = traffic::carried(&carried).into_iter().filter(|(name, _)| is_own(name));
+    node["network"] = network(at, &own.collect::<Vec<_>>());
+    if let Some(processes) = eviction::processes() {
+        let running = processes.capacity.saturating_sub(processes.available);
+        node["rlimit"] = json!({ "time": at, "maxpid": processes.capacity, "curproc": running });
+    }
+}
+
+/// What interfaces have carried; the first of all is `eth0`, if there is one.
+fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
+    let one = |(name, network): &(&str, Network)| {
+        json!({
+            "name": name,
+            "rxBytes": network.received.bytes, "rxErrors": network.received.errors,
+            "txBytes": network.sent.bytes, "txErrors": network.sent.errors,
+        })
+    };
+    let mut summary = interfaces.iter().find(|(name, _)| *name == "eth0").map_or_else(|| json!({ "name": "" }), one);
+    summary["time"] = json!(at);
+    summary["interfaces"] = interfaces.iter().map(one).collect();
+    summary
+}
+
+/// Everything whose CPU time is shown, by a name that stays its own.
+fn usages(figures: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
+    let pods = figures.pods.iter_mut().flat_map(|one| {
+        let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
+        let containers = one.containers.iter_mut().map(|(container, stats)| (container.id.clone(), &mut stats.usage));
+        std::iter::once(pod).chain(containers)
+    });
+    let node = [("node".to_owned(), &mut figures.node.node), ("pods".to_owned(), &mut figures.node.pods)];
+    let system = figures.node.system.as_mut().map(|(usage, _)| ("system".to_owned(), usage));
+    node.into_iter().chain(system).chain(pods)
+}
+
+fn time(at: Timestamp) -> String {
+    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+fn time_of(nanoseconds: i64) -> String {
+    Timestamp::from_nanosecond(i128::from(nanoseconds)).map(time).unwrap_or_default()
+}
+
+fn cpu(at: &str, usage: &Usage) -> Value {
+    let mut cpu = json!({ "time": at, "usageCoreNanoSeconds": usage.cpu_nanoseconds });
+    if let Some(rate) = usage.cpu_rate {
+        cpu["usageNanoCores"] = json!(rate);
+    }
+    add_pressure(&mut cpu, usage.pressures.cpu);
+    cpu
+}
+
+/// Where the kernel measures it. Totals are its own microseconds, as Kubernetes' kubelet tells them.
+fn add_pressure(figures: &mut Value, pressure: Option<Pressure>) {
+    let stall = |stall: Stall| {
+        let [avg10, avg60, avg300] = stall.averages.map(|average| f64::from(average) / 100.0);
+        json!({ "total": stall.microseconds, "avg10": avg10, "avg60": avg60, "avg300": avg300 })
+    };
+    if let Some(pressure) = pressure {
+        figures["psi"] = json!({ "full": stall(pressure.full), "some": stall(pressure.some) });
+    }
+}
+
+/// Adds what is known of the swap space, and of waiting for disks.
+fn with_disks(mut summary: Value, at: &str, usage: &Usage) -> Value {
+    summary["swap"] = json!({ "time": at, "swapUsageBytes": usage.memory_swap });
+    if usage.pressures.io.is_some() {
+        summary["io"] = json!({ "time": at });
+        add_pressure(&mut summary["io"], usage.pressures.io);
+    }
+    summary
+}
+
+/// What is `available` is what the group has left of its own limit, unless somebody knows better.
+fn memory(at: &str, usage: &Usage, available: Option<u64>) -> Value {
+    let left = usage.memory_limit.map(|limit| limit.saturating_sub(usage.memory_working_set));
+    let mut memory = json!({
+        "time": at,
+        "usageBytes": usage.memory_usage,
+        "workingSetBytes": usage.memory_working_set,
+        "rssBytes": usage.memory_rss,
+        "pageFaults": usage.page_faults.0,
+        "majorPageFaults": usage.page_faults.1,
+    });
+    if let Some(available) = available.or(left) {
+        memory["availableBytes"] = json!(available);
+    }
+    add_pressure(&mut memory, usage.pressures.memory);
+    memory
+}
+
+fn file_system(at: &str, room: &FileSystem, used_bytes: u64, inodes_used: u64) -> Value {
+    json!({
+        "time": at,
+        "availableBytes": room.available_bytes,
+        "capacityBytes": room.capacity_bytes,
+        "usedBytes": used_bytes,
+        "inodesFree": room.inodes_free,
+        "inodes": room.inodes,
+        "inodesUsed": inodes_used,
+    })
+}
+
+fn container(at: &str, room: &FileSystem, (container, stats): &(Container, ContainerStats), log: (u64, u64)) -> Value {
+    let summary = json!({
+        "name": container.name,
+        "startTime": time_of(container.started_at),
+        "cpu": cpu(at, &stats.usage),
+        "memory": memory(at, &stats.usage, None),
+        "rootfs": file_system(at, room, stats.written_bytes, stats.written_inodes),
+        "logs": file_system(at, room, log.0, log.1),
+    });
+    with_disks(summary, at, &stats.usage)
+}
+
+fn pod(at: &str, room: &FileSystem, figures: &PodStats) -> Value {
+    let usage = &figures.sandbox.usage;
+    let kept = &figures.kept;
+    let written = figures.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
+    let volumes = kept.volumes.iter().filter(|volume| volume.takes_room).map(|volume| volume.size);
+    let written = written.chain(kept.logs.iter().copied()).chain(volumes);
+    let written: (u64, u64) = written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
+    let logs = kept.logs.iter().copied().chain(std::iter::repeat((0, 0)));
+    let mut summary = json!({
+        "podRef": {
+            "name": model::name(&figures.pod), "namespace": model::namespace(&figures.pod), "uid": model::uid(&figures.pod),
+        },
+        "startTime": time_of(figures.started_at),
+        "containers": figures.containers.iter().zip(logs).map(|(one, log)| container(at, room, one, log)).collect::<Vec<_>>(),
+        "cpu": cpu(at, usage),
+        "memory": memory(at, usage, None),
+        "ephemeral-storage": file_system(at, room, written.0, written.1),
+        "process_stats": { "process_count": usage.processes },
+    });
+    let own = |volume: &VolumeUsage| {
+        let mut summary = file_system(at, &volume.room, volume.size.0, volume.size.1);
+        summary["name"] = json!(volume.name);
+        summary
+    };
+    let claimed = |claim: &ClaimStats| {
+        let room = &claim.room;
+        let used = room.capacity_bytes.saturating_sub(room.available_bytes);
+        let mut volume = file_system(at, room, used, room.inodes.saturating_sub(room.inodes_free));
+        volume["name"] = json!(claim.volume);
+        volume["pvcRef"] = json!({ "name": claim.claim, "namespace": model::namespace(&figures.pod) });
+        volume
+    };
+    let volumes: Vec<_> = kept.volumes.iter().map(own).chain(figures.claims.iter().map(claimed)).collect();
+    if !volumes.is_empty() {
+        summary["volume"] = json!(volumes);
+    }
+    if let Some(carried) = figures.sandbox.network {
+        summary["network"] = network(at, &[("eth0", carried)]);
+    }
+    with_disks(summary, at, usage)
+}
+
+fn render(figures: &Stats) -> Value {
+    let at = time(figures.at);
+    let room = &figures.node.file_system;
+    let used = room.capacity_bytes.saturating_sub(room.available_bytes);
+    let inodes_used = room.inodes.saturating_sub(room.inodes_free);
+    let available = figures.memory_bytes.saturating_sub(figures.node.node.memory_working_set);
+    // Kubelet and runtime are one process: what it uses is told of both, as elsewhere of those that share a group.
+    let system = figures.node.system.iter().flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
+    let pods_of_node = (figures.node.pods, figures.node.pods_since);
+    let groups = system.chain([("pods", &pods_of_node)]).map(|(name, (usage, since))| {
+        let group = json!({
+            "name": name, "startTime": time_of(*since), "cpu": cpu(&at, usage), "memory": memory(&at, usage, None),
+        });
+        with_disks(group, &at, usage)
+    });
+    let images = file_system(&at, room, figures.node.image_bytes, inodes_used);
+    let node = json!({
+        "nodeName": figures.node_name,
+        "systemContainers": groups.collect::<Vec<_>>(),
+        "cpu": cpu(&at, &figures.node.node),
+        "memory": memory(&at, &figures.node.node, Some(available)),
+        "fs": file_system(&at, room, used, inodes_used),
+        "runtime": { "imageFs": images, "containerFs": images },
+    });
+    json!({
+        "node": with_disks(node, &at, &figures.node.node),
+        "pods": figures.pods.iter().map(|one| pod(&at, room, one)).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+    use crate::{
+        runtime::{NodeStats, Pressures, SandboxStats},
+        server::stats::EphemeralUsage,
+    };
+
+    #[test]
+    fn a_pods_figures_stand_beside_its_name() {
+        let waited = Stall { microseconds: 9, averages: [125, 0, 0] };
+        let pressures = Pressures { io: Some(Pressure { some: waited, ..Pressure::default() }), ..Pressures::default() };
+        let usage = Usage { cpu_nanoseconds: 5, cpu_rate: Some(3), memory_working_set: 7, pressures, ..Usage::default() };
+        let volume = |name: &str, bytes, takes_room| VolumeUsage {
+            name: name.to_owned(),
+            size: (bytes, 1),
+            room: FileSystem::default(),
+            takes_room,
+        };
+        let mut pod = Pod::default();
+        pod.metadata.name = Some("web".into());
+        let figures = Stats {
+            node: NodeStats {
+                node: Usage { memory_working_set: 30, ..Usage::default() },
+                system: Some((Usage { memory_rss: 6, ..Usage::default() }, 0)),
+                ..NodeStats::default()
+            },
+            pods: vec![PodStats {
+                pod: Arc::new(pod),
+                sandbox: SandboxStats { usage, ..SandboxStats::default() },
+                containers: Vec::new(),
+                started_at: 0,
+                claims: vec![ClaimStats {
+                    volume: "data".into(),
+                    claim: "c".into(),
+                    room: FileSystem::default(),
+                    is_abnormal: None,
+                }],
+                kept: EphemeralUsage { logs: Vec::new(), volumes: vec![volume("own", 20, true), volume("fast", 5, false)] },
+            }],
+            memory_bytes: 100,
+            node_name: "a".into(),
+            at: Timestamp::UNIX_EPOCH,
+        };
+        let mut shown = render(&figures);
+        add_own(&mut shown["node"], "now");
+        let groups = shown["node"]["systemContainers"].as_array().into_iter().flatten();
+        let groups: Vec<_> = groups.map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64())).collect();
+        assert_eq!(groups, [(Some("kubelet"), Some(6)), (Some("runtime"), Some(6)), (Some("pods"), Some(0))]);
+        assert_eq!(shown["pods"][0]["podRef"]["name"], "web");
+        assert_eq!(
+            shown["pods"][0]["cpu"],
+            json!({"time": "1970-01-01T00:00:00Z", "usageCoreNanoSeconds": 5, "usageNanoCores": 3})
+        );
+        assert_eq!(shown["pods"][0]["memory"]["workingSetBytes"], 7);
+        let some = json!({"total": 9, "avg10": 1.25, "avg60": 0.0, "avg300": 0.0});
+        assert_eq!(shown["pods"][0]["io"]["psi"]["some"], some);
+        assert!(shown["node"].get("io").is_none(), "the kernel did not say");
+        assert_eq!(shown["node"]["memory"]["availableBytes"], 70);
+        assert!(shown["pods"][0].get("network").is_none());
+        assert_eq!(shown["pods"][0]["volume"][2]["pvcRef"]["name"], "c");
+        assert_eq!(
+            (&shown["pods"][0]["volume"][0]["name"], &shown["pods"][0]["volume"][1]["usedBytes"]),
+            (&json!("own"), &json!(5))
+        );
+        assert_eq!(shown["pods"][0]["ephemeral-storage"]["usedBytes"], 20, "what lies in memory takes no room");
+        assert!(shown["node"]["rlimit"]["curproc"].as_u64() > Some(0) && shown["node"]["startTime"].is_string());
+    }
+}

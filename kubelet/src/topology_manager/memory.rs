@@ -1,0 +1,216 @@
+//! Memory manager: binds containers' memory to NUMA nodes under `memoryManagerPolicy: Static`.
+//!
+//! At admission, a container of a Guaranteed pod gets its memory and huge pages from the fewest NUMA nodes that have enough free.
+//! All other containers may use any NUMA node.
+//! Invariant: NUMA nodes that one container uses as a set are not assigned individually or as part of a different set.
+//!
+//! <https://kubernetes.io/docs/tasks/administer-cluster/memory-manager/>
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+use kontiki_api::quantity::Quantity;
+use kontiki_proto::podresources::{ContainerMemory, NumaNode, TopologyInfo};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    AdmissionError, Hints, Nodes, bit, hints,
+    numa::{Amounts, Node},
+    numbers,
+};
+use crate::{
+    cpu_manager::topology,
+    disk,
+    pods::{config::qos_class, model},
+};
+
+const FILE: &str = "memory.json";
+const MEMORY: &str = "memory";
+
+/// What a container has, and from which nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Block {
+    nodes: Nodes,
+    amounts: Amounts,
+}
+
+/// By the pod's UID and the container's name.
+type Held = BTreeMap<String, BTreeMap<String, Block>>;
+
+/// The memory of all nodes.
+pub struct MemoryManager {
+    file: PathBuf,
+    /// What each node has for pods; none where memory comes from anywhere.
+    nodes: BTreeMap<u32, Amounts>,
+    held: Mutex<Held>,
+}
+
+impl MemoryManager {
+    /// For a machine with these nodes, of which so much is kept for the system; with what an earlier kubelet wrote down.
+    pub fn new(root: &Path, machine: &[Node], reserved: Option<&BTreeMap<u32, Amounts>>) -> Self {
+        let file = root.join(FILE);
+        let Some(reserved) = reserved else { return Self { file, nodes: BTreeMap::new(), held: Mutex::default() } };
+        let left = |node: &Node| {
+            let kept = |kind: &String| reserved.get(&node.id).and_then(|kept| kept.get(kind)).copied().unwrap_or(0);
+            (node.id, node.amounts.iter().map(|(kind, all)| (kind.clone(), all.saturating_sub(kept(kind)))).collect())
+        };
+        let held = disk::read(&file).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the memory assignments; restart the pods that have pinned memory");
+            None
+        });
+        Self { file, nodes: machine.iter().map(left).collect(), held: Mutex::new(held.unwrap_or_default()) }
+    }
+
+    /// What containers ask for that certain nodes are to give; nothing where it may come from anywhere.
+    pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> Amounts {
+        let mut wanted = Amounts::new();
+        if self.nodes.is_empty() || qos_class(pod) != "Guaranteed" {
+            return wanted;
+        }
+        // Others end before these begin.
+        for spec in containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)) {
+            let resources = spec.resources.as_ref();
+            let all = [resources.and_then(|own| own.limits.as_ref()), resources.and_then(|own| own.requests.as_ref())];
+            let asked: BTreeMap<_, _> = all.into_iter().flatten().flatten().collect();
+            for (kind, amount) in asked.into_iter().filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-")) {
+                let bytes = amount.0.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
+                *wanted.entry(kind.clone()).or_default() += bytes.unwrap_or(0);
+            }
+        }
+        wanted.retain(|_, bytes| *bytes > 0);
+        wanted
+    }
+
+    /// Where so much may come from.
+    pub fn hints(&self, wanted: &Amounts) -> Hints {
+        let held = self.held.lock();
+        let blocks = || held.values().flat_map(BTreeMap::values);
+        let all =
+            |nodes: Nodes, kind: &String| -> u64 { numbers(nodes).filter_map(|node| self.nodes.get(&node)?.get(kind)).sum() };
+        let has = |nodes| u64::from(wanted.iter().all(|(kind, bytes)| all(nodes, kind) >= *bytes));
+        let has_left = |nodes| {
+            let taken = |kind: &String| -> u64 {
+                blocks().filter(|block| block.nodes == nodes).filter_map(|block| block.amounts.get(kind)).sum()
+            };
+            let is_free = blocks().all(|block| block.nodes == nodes || block.nodes & nodes == 0);
+            let is_enough = |(kind, bytes): (&String, &u64)| all(nodes, kind).saturating_sub(taken(kind)) >= *bytes;
+            u64::from(is_free && wanted.iter().all(is_enough))
+        };
+        hints(self.nodes.keys().copied().map(bit).fold(0, |all, node| all | node), 1, has, has_left)
+    }
+
+    /// Gives a container its memory, from these nodes if they have it.
+    pub fn give(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
+        let amounts = self.wanted(pod, std::iter::once(spec));
+        if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
+            return Ok(());
+        }
+        let near = near.unwrap_or(0);
+        // Those that were agreed upon, then those that have them all, then the fewest.
+        let nodes = self.hints(&amounts).into_iter().map(|(nodes, _)| nodes);
+        let nodes = nodes.min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
+        let nodes = nodes.ok_or_else(|| "[memorymanager] failed to find the default preferred hint".to_owned())?;
+        let mut held = self.held.lock();
+        held.entry(model::uid(pod).to_owned()).or_default().insert(spec.name.clone(), Block { nodes, amounts });
+        self.record(&held);
+        Ok(())
+    }
+
+    /// The nodes that a container takes its memory from, as the kernel lists them; none where any will do.
+    pub fn of(&self, pod: &str, container: &str) -> Option<String> {
+        let held = self.held.lock();
+        let nodes = held.get(pod)?.get(container)?.nodes;
+        Some(topology::list(&numbers(nodes).collect()))
+    }
+
+    /// What a container has, for exporters of figures.
+    pub fn held_by(&self, pod: &str, container: &str) -> Vec<ContainerMemory> {
+        let held = self.held.lock();
+        held.get(pod).and_then(|own| own.get(container)).map(|block| told(block.nodes, &block.amounts)).unwrap_or_default()
+    }
+
+    /// What there is to have, for exporters of figures.
+    pub fn allocatable(&self) -> Vec<ContainerMemory> {
+        self.nodes.iter().flat_map(|(node, amounts)| told(bit(*node), amounts)).collect()
+    }
+
+    /// Takes back what a pod had whose containers have ended.
+    pub fn release(&self, pod: &str) {
+        self.keep(|other| other != pod);
+    }
+
+    /// Takes back what other pods had than those that are there.
+    pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
+        let mut held = self.held.lock();
+        let before = held.len();
+        held.retain(|pod, _| is_there(pod));
+        if held.len() != before {
+            self.record(&held);
+        }
+    }
+
+    /// Whether a pod has memory of certain nodes.
+    pub fn has(&self, pod: &str) -> bool {
+        self.held.lock().contains_key(pod)
+    }
+
+    fn record(&self, held: &Held) {
+        if let Err(error) = disk::replace(&self.file, held) {
+            tracing::error!(%error, "cannot save the memory assignments");
+        }
+    }
+}
+
+fn told(nodes: Nodes, amounts: &Amounts) -> Vec<ContainerMemory> {
+    let nodes: Vec<_> = numbers(nodes).map(|node| NumaNode { id: node.into() }).collect();
+    let one = |(kind, bytes): (&String, &u64)| ContainerMemory {
+        memory_type: kind.clone(),
+        size: *bytes,
+        topology: Some(TopologyInfo { nodes: nodes.clone() }),
+    };
+    amounts.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_has_its_memory_from_few_nodes_that_nobody_else_spans() {
+        let root = tempfile::tempdir().unwrap();
+        let node = |id| Node { id, amounts: [(MEMORY.to_owned(), 10 << 20)].into(), ..Node::default() };
+        let machine: Vec<Node> = (0..3).map(node).collect();
+        let reserved = [(0, [(MEMORY.to_owned(), 4 << 20)].into())].into();
+        let memory = MemoryManager::new(root.path(), &machine, Some(&reserved));
+        let pod = |uid: &str, amount: &str| -> Pod {
+            let resources = json!({"limits": {"cpu": "1", "memory": amount}, "requests": {"cpu": "1", "memory": amount}});
+            let spec = json!({"containers": [{"name": "a", "resources": resources}]});
+            serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
+        };
+        let give = |uid: &str, amount: &str, near| {
+            let pod = pod(uid, amount);
+            memory.give(&pod, &model::containers(&pod)[0], near).map(|()| memory.of(uid, "a").unwrap())
+        };
+        assert_eq!(give("1", "5Mi", None).unwrap(), "0");
+        assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the node that was agreed upon");
+        assert_eq!(give("3", "5Mi", Some(0b1)).unwrap(), "1", "the other has nothing left");
+        assert!(give("4", "12Mi", None).unwrap_err().message.contains("failed to find"), "every node is somebody's alone");
+        memory.release("3");
+        memory.release("2");
+        assert_eq!(give("4", "12Mi", None).unwrap(), "1-2");
+        assert_eq!(give("5", "6Mi", None).unwrap(), "1-2", "neither is to be had without the other");
+        assert!(give("6", "3Mi", None).is_err());
+        let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
+        assert_eq!((next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size), (Some("1-2"), 12 << 20));
+        assert_eq!(next.allocatable()[0].size, 6 << 20);
+        let (free, pod) = (MemoryManager::new(root.path(), &machine, None), pod("7", "1Mi"));
+        assert!(free.wanted(&pod, model::containers(&pod).iter()).is_empty(), "nobody asks for it");
+    }
+}

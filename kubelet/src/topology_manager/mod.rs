@@ -1,0 +1,226 @@
+//! Topology manager: aligns a container's devices, CPUs and memory on NUMA nodes according to `topologyManagerPolicy`.
+//!
+//! Each requested resource provides hints: the sets of NUMA nodes that have enough of it ([`hints`]). The result is the set that
+//! best suits all of them, if there is one. [`numa`] describes the machine, and [`memory`] tracks memory assignments.
+//! Invariant: pods are admitted one at a time, so resources that are free when a set is chosen are still free when they are
+//! allocated.
+//!
+//! <https://kubernetes.io/docs/tasks/administer-cluster/topology-manager/>
+
+pub mod memory;
+pub mod numa;
+
+use std::{collections::BTreeSet, iter::successors};
+
+use tokio::sync::{Mutex, MutexGuard};
+
+use self::numa::Node;
+
+/// Nodes of the machine, a bit for each.
+pub type Nodes = u64;
+
+/// Combinations of nodes that have enough of something; whether each is as small as can be. None of them where nobody has.
+pub type Hints = Vec<(Nodes, bool)>;
+
+/// The bit of a node.
+pub fn bit(node: u32) -> Nodes {
+    1_u64.checked_shl(node).unwrap_or(0)
+}
+
+/// The numbers of nodes.
+pub fn numbers(nodes: Nodes) -> impl Iterator<Item = u32> {
+    (0..Nodes::BITS).filter(move |node| nodes & bit(*node) != 0)
+}
+
+/// Where an amount may come from; `all` and `free` say how much a combination of nodes has, and has for the taking.
+pub fn hints(nodes: Nodes, amount: u64, all: impl Fn(Nodes) -> u64, free: impl Fn(Nodes) -> u64) -> Hints {
+    let first = Some(nodes).filter(|nodes| *nodes != 0);
+    let combinations = || successors(first, move |last| Some((last - 1) & nodes).filter(|next| *next != 0));
+    let least = combinations().filter(|nodes| all(*nodes) >= amount).map(u64::count_ones).min();
+    let least = least.unwrap_or(nodes.count_ones());
+    combinations().filter(|nodes| free(*nodes) >= amount).map(|nodes| (nodes, nodes.count_ones() == least)).collect()
+}
+
+/// Why a pod cannot have what it asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdmissionError {
+    /// One word, as Kubernetes has it.
+    pub reason: &'static str,
+    /// In its words.
+    pub message: String,
+}
+
+impl From<String> for AdmissionError {
+    fn from(why: String) -> Self {
+        Self { reason: "UnexpectedAdmissionError", message: format!("Allocate failed due to {why}, which is unexpected") }
+    }
+}
+
+/// How near to each other things must lie.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Policy {
+    /// Nobody asks.
+    #[default]
+    None,
+    /// As near as they can.
+    BestEffort,
+    /// On as few nodes as would do on an empty machine.
+    Restricted,
+    /// On one node.
+    SingleNode,
+}
+
+/// What the kubelet is set to see to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// How near.
+    pub policy: Policy,
+    /// Whether all containers of a pod lie together, not each for itself.
+    pub is_per_pod: bool,
+    /// Whether of combinations of as many nodes that counts whose nodes are nearest to each other.
+    pub prefers_near: bool,
+    /// Nodes that the machine may have: there are many combinations of many.
+    pub nodes_max: usize,
+}
+
+impl Default for Rules {
+    fn default() -> Self {
+        Self { policy: Policy::None, is_per_pod: false, prefers_near: false, nodes_max: 8 }
+    }
+}
+
+/// Chooses places.
+pub struct TopologyManager {
+    /// What to see to.
+    pub rules: Rules,
+    machine: Vec<Node>,
+    turn: Mutex<()>,
+}
+
+impl TopologyManager {
+    /// For a machine with these nodes.
+    pub fn new(rules: Rules, machine: Vec<Node>) -> Result<Self, String> {
+        if rules.policy != Policy::None && machine.len() > rules.nodes_max {
+            return Err(format!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max));
+        }
+        Ok(Self { rules, machine, turn: Mutex::default() })
+    }
+
+    /// Waits until nobody else is placed. Where nothing has to lie together, nobody waits.
+    pub async fn turn(&self) -> Option<MutexGuard<'_, ()>> {
+        if self.rules.policy == Policy::None { None } else { Some(self.turn.lock().await) }
+    }
+
+    /// The nodes that suit all wishes of a container; none where they do not matter.
+    pub fn agree(&self, wishes: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
+        let is_single = self.rules.policy == Policy::SingleNode;
+        if self.rules.policy == Policy::None || wishes.is_empty() {
+            return Ok(None);
+        }
+        let best = |hints: &Hints| -> BTreeSet<Nodes> {
+            let best = hints.iter().filter(|(nodes, is_small)| *is_small && (!is_single || nodes.count_ones() == 1));
+            best.map(|(nodes, _)| *nodes).collect()
+        };
+        let common = wishes.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
+        match common.into_iter().min_by_key(|nodes| self.width(*nodes)) {
+            None if self.rules.policy != Policy::BestEffort => Err(AdmissionError {
+                reason: "TopologyAffinityError",
+                message: "Resources cannot be allocated with Topology locality".to_owned(),
+            }),
+            None => Ok(self.compromise(wishes)),
+            best => Ok(best),
+        }
+    }
+
+    /// The nodes for what cannot all lie together: as many as the one needs that needs most, or nearly so.
+    fn compromise(&self, wishes: &[Hints]) -> Option<Nodes> {
+        let wishes = || wishes.iter().filter(|hints| !hints.is_empty());
+        let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
+        let wanted = wishes().filter_map(least).max()?;
+        let all = wishes().fold(BTreeSet::from([Nodes::MAX]), |all, hints| {
+            let shared = all.iter().flat_map(|one| hints.iter().map(move |(nodes, _)| one & nodes));
+            shared.filter(|nodes| *nodes != 0).collect()
+        });
+        all.into_iter().min_by_key(|nodes| {
+            let count = nodes.count_ones();
+            (count > wanted, wanted.abs_diff(count), self.width(*nodes))
+        })
+    }
+
+    /// Orders combinations: few nodes first, then those near each other, then those with low numbers.
+    fn width(&self, nodes: Nodes) -> (u32, u64, Nodes) {
+        let is_asked = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
+        let meant = || self.machine.iter().filter(|node| is_asked && nodes & bit(node.id) != 0);
+        let distance = |from: &Node| -> u64 { meant().filter_map(|to| from.distances.get(&to.id)).sum() };
+        (nodes.count_ones(), meant().map(distance).sum(), nodes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn placement(policy: Policy, prefers_near: bool) -> TopologyManager {
+        // 0 and 3 lie side by side, as do 1 and 2.
+        let distances = |id: u32| {
+            (0..4)
+                .map(|to| {
+                    (
+                        to,
+                        if to == id {
+                            10
+                        } else if to + id == 3 {
+                            12
+                        } else {
+                            20
+                        },
+                    )
+                })
+                .collect()
+        };
+        let node = |id| Node { id, distances: distances(id), ..Node::default() };
+        TopologyManager::new(Rules { policy, prefers_near, ..Rules::default() }, (0..4).map(node).collect()).unwrap()
+    }
+
+    /// A wish for so much, where each node has `all` and these are free.
+    fn of(amount: u64, all: u64, free: [u64; 4]) -> Hints {
+        let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
+            (0..).zip(has).filter(|(node, _)| nodes & bit(*node) != 0).map(|(_, amount)| amount).sum()
+        };
+        hints(0b1111, amount, |nodes| count(nodes, [all; 4]), |nodes| count(nodes, free))
+    }
+
+    #[test]
+    fn what_can_lie_on_one_node_does() {
+        let (processors, devices) = (of(2, 4, [1, 2, 4, 4]), of(1, 1, [1, 0, 1, 1]));
+        for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
+            assert_eq!(placement(policy, false).agree(&[processors.clone(), devices.clone()]), Ok(Some(0b100)), "{policy:?}");
+        }
+        assert_eq!(placement(Policy::None, false).agree(&[processors]), Ok(None));
+        assert_eq!(placement(Policy::SingleNode, false).agree(&[]), Ok(None), "who wishes nothing lies anywhere");
+    }
+
+    #[test]
+    fn who_cannot_lie_together_is_refused_if_that_is_asked_for() {
+        let apart = [of(2, 4, [4, 0, 0, 0]), of(1, 1, [0, 1, 0, 0])];
+        for policy in [Policy::Restricted, Policy::SingleNode] {
+            assert_eq!(placement(policy, false).agree(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
+        }
+        let chosen = placement(Policy::BestEffort, false).agree(&apart).unwrap().unwrap();
+        assert_eq!(chosen.count_ones(), 1, "each comes from as near as it can");
+        let wide = [of(6, 4, [4; 4])];
+        assert_eq!(placement(Policy::Restricted, false).agree(&wide), Ok(Some(0b11)), "no node has so much");
+        assert!(placement(Policy::SingleNode, false).agree(&wide).is_err());
+        assert_eq!(placement(Policy::Restricted, true).agree(&wide), Ok(Some(0b110)), "those lie side by side");
+    }
+
+    #[test]
+    fn a_machine_may_have_too_many_nodes() {
+        let machine = || (0..9).map(|id| Node { id, ..Node::default() }).collect();
+        assert!(TopologyManager::new(Rules::default(), machine()).is_ok());
+        let rules = Rules { policy: Policy::BestEffort, ..Rules::default() };
+        assert!(TopologyManager::new(rules, machine()).is_err());
+        assert!(TopologyManager::new(Rules { nodes_max: 9, ..rules }, machine()).is_ok());
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads the machine's NUMA nodes from the kernel.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
+
+use kontiki_api::quantity::Quantity;
+
+use crate::cpu_manager::topology;
+
+/// Where the kernel tells of them.
+pub const FOLDER: &str = "/sys/devices/system/node";
+
+/// Bytes by kind: `memory`, and huge pages of each size under the name of their resource.
+pub type Amounts = BTreeMap<String, u64>;
+
+/// A node: processors, and memory that is nearer to them than other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Node {
+    /// Its number.
+    pub id: u32,
+    /// Its processors.
+    pub cpus: BTreeSet<u32>,
+    /// How far other nodes are, and itself.
+    pub distances: BTreeMap<u32, u64>,
+    /// Its memory; ordinary memory without what is set aside in huge pages.
+    pub amounts: Amounts,
+}
+
+/// Reads all nodes; none where the kernel knows of none.
+pub fn read(folder: &Path) -> Vec<Node> {
+    let numbers = topology::parse(&fs::read_to_string(folder.join("online")).unwrap_or_default());
+    numbers.iter().map(|id| one(&folder.join(format!("node{id}")), *id, &numbers)).collect()
+}
+
+fn one(folder: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
+    let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default();
+    let distances = read("distance");
+    let distances = all.iter().copied().zip(distances.split_whitespace().filter_map(|distance| distance.parse().ok()));
+    let mut amounts = huge_pages(folder);
+    let set_aside: u64 = amounts.values().sum();
+    // `Node 0 MemTotal:       24681188 kB`
+    let meminfo = read("meminfo");
+    let total = meminfo.lines().find_map(|line| line.split_once("MemTotal:")?.1.split_whitespace().next()?.parse::<u64>().ok());
+    amounts.insert("memory".to_owned(), (total.unwrap_or(0) << 10).saturating_sub(set_aside));
+    Node { id, cpus: topology::parse(&read("cpulist")), distances: distances.collect(), amounts }
+}
+
+fn huge_pages(folder: &Path) -> Amounts {
+    let sizes = fs::read_dir(folder.join("hugepages")).into_iter().flatten().flatten();
+    let amount = |size: fs::DirEntry| {
+        let name = size.file_name();
+        let bytes = name.to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse::<u64>().ok()? << 10;
+        let pages = fs::read_to_string(size.path().join("nr_hugepages")).ok()?.trim().parse::<u64>().ok()?;
+        let kind = format!("hugepages-{}", Quantity::from_whole(i64::try_from(bytes).ok()?).to_binary());
+        Some((kind, bytes.saturating_mul(pages)))
+    };
+    sizes.filter_map(amount).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_node_has_processors_and_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |file: &str, text: &str| {
+            let path = folder.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("online", "0,2\n");
+        write("node2/cpulist", "4-5,8\n");
+        write("node2/distance", "21 10\n");
+        write("node2/meminfo", "Node 2 MemTotal:       10240 kB\nNode 2 MemFree:        1 kB\n");
+        write("node2/hugepages/hugepages-2048kB/nr_hugepages", "3\n");
+        let found = read(folder.path());
+        assert_eq!(found.iter().map(|node| node.id).collect::<Vec<_>>(), [0, 2]);
+        let amounts = [("hugepages-2Mi".to_owned(), 6 << 20), ("memory".to_owned(), 4 << 20)].into();
+        let distances = [(0, 21), (2, 10)].into();
+        assert_eq!(found[1], Node { id: 2, cpus: [4, 5, 8].into(), distances, amounts });
+        assert!(read(Path::new("/none")).is_empty());
+    }
+}

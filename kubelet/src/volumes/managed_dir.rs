@@ -1,0 +1,126 @@
+//! Volume directories that the kubelet populates: ConfigMap, Secret, downward API and projected.
+//!
+//! They are read-only for containers. Secret data is stored in memory.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    path::{Component, Path, PathBuf},
+};
+
+use k8s_openapi::api::core::v1::{Pod, VolumeMount};
+
+use super::{
+    atomic::{self, Entries},
+    memory,
+};
+use crate::pods::model;
+
+/// A folder that is to be filled.
+pub struct Folder {
+    /// Where it is.
+    pub path: PathBuf,
+    /// Whether nothing of it may get to a disk.
+    pub is_secret: bool,
+    /// The group that its files belong to.
+    pub group: Option<u32>,
+    /// Places within it where containers see other volumes: none can be made there later.
+    pub inner: BTreeSet<PathBuf>,
+}
+
+/// Makes a folder hold exactly these files. Blocks.
+pub fn fill(folder: &Folder, entries: &Entries) -> io::Result<()> {
+    let path = &folder.path;
+    let outer = path.parent().unwrap_or(path);
+    fs::create_dir_all(outer)?;
+    // A container may start while the pod's volumes are brought up to date. The turn ends with the descriptor.
+    let turn = File::open(outer)?;
+    rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
+    // Running containers see a folder that an earlier kubelet filled on the disk.
+    if folder.is_secret && !atomic::is_filled(path) {
+        memory::make(path, 0o755, 0)?;
+    }
+    for place in folder.inner.iter().map(|inner| path.join(inner)).filter(|place| place.symlink_metadata().is_err()) {
+        fs::create_dir_all(place)?;
+    }
+    atomic::write(path, entries, folder.group)
+}
+
+/// Where containers of a pod see other volumes within this one, as paths in it.
+pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
+    let mut found = BTreeSet::new();
+    let containers = model::containers(pod).iter().chain(model::init_containers(pod));
+    let mounts = containers.map(|container| container.volume_mounts.as_deref());
+    let later = model::ephemeral_containers(pod).iter().map(|container| container.volume_mounts.as_deref());
+    for mounts in mounts.chain(later).flatten() {
+        let place = |mount: &VolumeMount| Path::new("/").join(&mount.mount_path).components().collect::<PathBuf>();
+        let places: BTreeSet<PathBuf> = mounts.iter().map(place).collect();
+        for own in mounts.iter().filter(|mount| mount.name == volume).map(place) {
+            let mut last: Option<&PathBuf> = None;
+            for place in places.iter().filter(|place| **place != own && place.starts_with(&own)) {
+                // What lies in yet another volume is that one's.
+                if last.is_some_and(|last| place.starts_with(last)) {
+                    continue;
+                }
+                last = Some(place);
+                let inner = place.strip_prefix(&own).unwrap_or(place);
+                if inner.components().all(|part| matches!(part, Component::Normal(_))) {
+                    found.insert(inner.to_owned());
+                }
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn volumes_within_a_volume_have_their_place() {
+        let mounts = |list: &[(&str, &str)]| -> Vec<_> {
+            list.iter().map(|(name, path)| json!({"name": name, "mountPath": path})).collect()
+        };
+        let containers = json!([
+            {"name": "a", "volumeMounts": mounts(&[("v", "/etc/app"), ("w", "/etc/app/more/"), ("x", "/etc/app/more/x"), ("y", "/etc/app-2")])},
+            {"name": "b", "volumeMounts": mounts(&[("v", "/v"), ("w", "/v/other"), ("x", "/v/../up")])},
+        ]);
+        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
+        assert_eq!(inner(&pod, "v"), ["more", "other"].map(PathBuf::from).into());
+        assert_eq!(inner(&pod, "w"), ["x"].map(PathBuf::from).into());
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn what_is_secret_lies_in_memory() {
+        let place = tempfile::tempdir().unwrap();
+        let folder = |name: &str, is_secret| Folder {
+            path: place.path().join("kind").join(name),
+            is_secret,
+            group: None,
+            inner: ["inner".into()].into(),
+        };
+        let files = |text: &str| {
+            let entry = atomic::Entry { contents: text.into(), mode: 0o400, owner: None };
+            Entries::from([("key".to_owned(), entry)])
+        };
+        for (name, is_secret) in [("secret", true), ("open", false)] {
+            let folder = folder(name, is_secret);
+            fill(&folder, &files("1")).unwrap();
+            fill(&folder, &files("2")).unwrap();
+            assert_eq!(fs::read_to_string(folder.path.join("key")).unwrap(), "2");
+            assert!(memory::is_mounted(&folder.path) == is_secret && folder.path.join("inner").is_dir());
+        }
+        // Another kubelet wrote this one to the disk, and containers see it.
+        let before = folder("before", true);
+        atomic::write(&before.path, &files("1"), None).unwrap();
+        fill(&before, &files("2")).unwrap();
+        assert!(!memory::is_mounted(&before.path) && fs::read_to_string(before.path.join("key")).unwrap() == "2");
+        super::super::remove(place.path()).unwrap();
+    }
+}
