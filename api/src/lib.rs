@@ -1,11 +1,10 @@
-//! What a Kubernetes object is.
+//! The Kubernetes object model.
 //!
-//! In: decoded objects, patches, selectors, options. Out: objects as they may be stored, field
-//! errors, tables, discovery and OpenAPI documents. Pure: no IO, no async, no clock; time is an
-//! argument. Knows nothing of the network or the store.
+//! Takes decoded objects, patches, selectors and options, and produces objects that are ready to be stored, field errors, tables,
+//! and discovery and OpenAPI documents. The crate is pure: no I/O, no async and no clock (the time is an argument). It does not
+//! depend on the network or the store.
 //!
-//! Start at [`resources`] (names), [`strategy`] (what is particular about a kind) and the registry
-//! that joins the two.
+//! Start at [`resources`] (resource names), [`strategy`] (kind-specific behavior) and the registry, which joins the two.
 
 pub mod attachment;
 pub mod cidr;
@@ -19,6 +18,7 @@ pub mod expressions;
 pub mod field;
 pub mod internal;
 pub mod kinds;
+pub mod kubeconfig;
 pub mod managed;
 pub mod names;
 pub mod node_selector;

@@ -1,6 +1,6 @@
-//! A cluster's entry in a kubeconfig file: merged in by `up`, taken out by `down`.
+//! Adds a local cluster to the user's kubeconfig file (`up`) and removes it (`down`).
 //!
-//! The file belongs to the user: what is not ours stays as it is, the file's owner and links to it included.
+//! Other entries, the file's owner and symbolic links to it are preserved. [`kontiki_api::kubeconfig`] has the format.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/>
 
 use std::{
@@ -11,10 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
-use base64::{Engine, prelude::BASE64_STANDARD};
+use anyhow::{Context, Result, anyhow, bail};
+use kontiki_api::kubeconfig::{Cluster, Document, User};
 use nix::unistd::{getegid, geteuid};
-use serde_json::{Value, json};
 
 use crate::{
     files::{Owner, SECRET, write_for},
@@ -33,7 +32,7 @@ pub struct Access<'a> {
     pub context: &'a str,
     /// Address of the API.
     pub server: &'a str,
-    /// Certificate of the cluster's authority, PEM.
+    /// Certificate of the cluster's CA, PEM.
     pub authority: &'a str,
     /// The user's certificate and key.
     pub user: &'a Pair,
@@ -45,7 +44,7 @@ pub fn default_path() -> Result<PathBuf> {
     if let Some(first) = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty()) {
         return Ok(first);
     }
-    let home = std::env::var_os("HOME").context("neither KUBECONFIG nor HOME is set: name a file with KUBECONFIG")?;
+    let home = std::env::var_os("HOME").context("neither KUBECONFIG nor HOME is set: set KUBECONFIG to the path of a file")?;
     Ok(PathBuf::from(home).join(".kube").join("config"))
 }
 
@@ -56,31 +55,42 @@ pub fn check(path: &Path) -> Result<()> {
 
 /// Adds or replaces a cluster's entries and makes its context the current one.
 pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
-    change(path, LOCK_DEADLINE, |config| merge(config, access))
+    let cluster = Cluster::new(access.server, access.authority);
+    let user = User::with_certificate(&access.user.certificate, &access.user.key);
+    change(path, LOCK_DEADLINE, |config| {
+        let inserted = config.insert(access.context, cluster, user);
+        inserted.map_err(|error| anyhow!("{error}; move it away or set KUBECONFIG to another file"))
+    })
 }
 
 /// Takes a cluster's entries out; a file without them is not touched, and one that does not exist stays so.
 pub fn remove_from(path: &Path, context: &str) -> Result<()> {
     let before = read(path)?;
-    if remove(before.clone(), context) == before {
+    let mut after = before.clone();
+    after.remove(context);
+    if after == before {
         return Ok(());
     }
-    change(path, LOCK_DEADLINE, |config| Ok(remove(config, context)))
+    change(path, LOCK_DEADLINE, |config| {
+        config.remove(context);
+        Ok(())
+    })
 }
 
-fn change(path: &Path, deadline: Duration, change: impl FnOnce(Value) -> Result<Value>) -> Result<()> {
+fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) -> Result<()>) -> Result<()> {
     // A link stays a link.
     let file = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).context("find the kubeconfig")?;
     let owner = owner(&file);
-    let folder = file.parent().context("the kubeconfig is no file")?;
-    make_folder(folder, owner).with_context(|| format!("make {}", folder.display()))?;
+    let directory = file.parent().context("the kubeconfig path is not a file")?;
+    create_directory_for(directory, owner).with_context(|| format!("create {}", directory.display()))?;
     let _lock = Lock::take(path, deadline)?;
     let before = read(&file)?;
-    let after = change(before.clone())?;
+    let mut after = before.clone();
+    change(&mut after)?;
     if before == after {
         return Ok(());
     }
-    let text = serde_norway::to_string(&after).context("write a kubeconfig as YAML")?;
+    let text = after.to_yaml().context("serialize the kubeconfig")?;
     if fs::metadata(&file).is_ok_and(|found| !found.is_file()) {
         // Such as /dev/null, from whoever wants none: nothing may take its place.
         return fs::write(&file, text).with_context(|| format!("write {}", file.display()));
@@ -97,16 +107,16 @@ fn owner(file: &Path) -> Owner {
     }
 }
 
-/// Makes what is missing of a folder, for the same owner.
-fn make_folder(folder: &Path, (user, group): Owner) -> io::Result<()> {
-    if folder.is_dir() {
+/// Creates a directory and its missing parents with the given owner.
+fn create_directory_for(directory: &Path, (user, group): Owner) -> io::Result<()> {
+    if directory.is_dir() {
         return Ok(());
     }
-    folder.parent().map_or(Ok(()), |parent| make_folder(parent, (user, group)))?;
-    match fs::create_dir(folder) {
+    directory.parent().map_or(Ok(()), |parent| create_directory_for(parent, (user, group)))?;
+    match fs::create_dir(directory) {
         // Another command has made it since.
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && folder.is_dir() => Ok(()),
-        made => made.and_then(|()| chown(folder, Some(user), Some(group))),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
+        made => made.and_then(|()| chown(directory, Some(user), Some(group))),
     }
 }
 
@@ -123,9 +133,9 @@ impl Lock {
                 Ok(_) => return Ok(Self(path)),
                 Err(error) if error.kind() == ErrorKind::AlreadyExists && Instant::now() < end => std::thread::sleep(POLL),
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                    bail!("{} is there: if no kubectl runs that changes the kubeconfig, remove it", path.display())
+                    bail!("{} exists: remove it unless kubectl is modifying the kubeconfig", path.display())
                 }
-                Err(error) => return Err(error).with_context(|| format!("make {}", path.display())),
+                Err(error) => return Err(error).with_context(|| format!("create {}", path.display())),
             }
         }
     }
@@ -138,71 +148,19 @@ impl Drop for Lock {
     }
 }
 
-fn read(path: &Path) -> Result<Value> {
+fn read(path: &Path) -> Result<Document> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };
-    if text.trim().is_empty() {
-        return Ok(json!({}));
-    }
-    serde_norway::from_str(&text).with_context(|| format!("{} is not a kubeconfig", path.display()))
-}
-
-fn merge(mut config: Value, access: &Access<'_>) -> Result<Value> {
-    if !config.is_object() {
-        bail!("the kubeconfig is not a map; move it away or name another with KUBECONFIG");
-    }
-    let encode = |text: &str| BASE64_STANDARD.encode(text);
-    config = remove(config, access.context);
-    config["apiVersion"] = json!("v1");
-    config["kind"] = json!("Config");
-    for (list, key, value) in [
-        (
-            "clusters",
-            "cluster",
-            json!({
-                "server": access.server,
-                "certificate-authority-data": encode(access.authority),
-            }),
-        ),
-        (
-            "users",
-            "user",
-            json!({
-                "client-certificate-data": encode(&access.user.certificate),
-                "client-key-data": encode(&access.user.key),
-            }),
-        ),
-        ("contexts", "context", json!({ "cluster": access.context, "user": access.context })),
-    ] {
-        if !config[list].is_array() {
-            config[list] = json!([]);
-        }
-        if let Some(entries) = config[list].as_array_mut() {
-            entries.push(json!({ "name": access.context, key: value }));
-        }
-    }
-    config["current-context"] = json!(access.context);
-    Ok(config)
-}
-
-fn remove(mut config: Value, context: &str) -> Value {
-    for list in ["clusters", "users", "contexts"] {
-        if let Some(entries) = config.get_mut(list).and_then(Value::as_array_mut) {
-            entries.retain(|entry| entry["name"] != context);
-        }
-    }
-    if config["current-context"] == context {
-        config["current-context"] = json!("");
-    }
-    config
+    Document::parse(&text).with_context(|| format!("{} is not a kubeconfig", path.display()))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use kontiki_api::kubeconfig::Kubeconfig;
     use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
     use super::*;
@@ -212,26 +170,24 @@ mod tests {
     }
 
     #[test]
-    fn merging_keeps_what_is_the_users_and_down_takes_only_ours() {
-        let pair = Pair { certificate: "crt".into(), key: "key".into() };
-        let theirs = json!({"clusters": [{"name": "work", "cluster": {"server": "https://work"}}],
-            "contexts": [{"name": "work", "context": {}}], "users": [{"name": "work"}], "current-context": "work"});
-        let once = merge(theirs.clone(), &access(&pair)).unwrap();
-        let twice = merge(once.clone(), &access(&pair)).unwrap();
-        assert_eq!(once, twice);
-        assert_eq!(once["current-context"], "kontiki-dev");
-        assert_eq!(once["clusters"][0], theirs["clusters"][0]);
-        let gone = remove(once, "kontiki-dev");
-        assert_eq!(gone["clusters"], theirs["clusters"]);
-        assert_eq!(gone["users"], theirs["users"]);
-        assert_eq!(gone["current-context"], "");
+    fn down_removes_only_what_up_added() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        let theirs = "{apiVersion: v1, kind: Config, current-context: '', preferences: {colors: true}, \
+            clusters: [{name: work}], contexts: [{name: work}], users: [{name: work, user: {exec: {command: login}}}]}";
+        fs::write(&path, theirs).unwrap();
+        merge_into(&path, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
+        let (cluster, _) = Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().resolve().unwrap();
+        assert_eq!(cluster.server, "https://127.0.0.1:6443");
+        remove_from(&path, "kontiki-dev").unwrap();
+        assert_eq!(read(&path).unwrap(), Document::parse(theirs).unwrap());
     }
 
     #[test]
     #[ignore = "needs root"]
     fn a_link_stays_a_link_and_the_file_its_owners() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, link) = (folder.path().join("dotfiles"), folder.path().join("config"));
+        let directory = tempfile::tempdir().unwrap();
+        let (file, link) = (directory.path().join("dotfiles"), directory.path().join("config"));
         fs::write(&file, "kind: Config\n").unwrap();
         chown(&file, Some(1000), Some(1001)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
@@ -246,8 +202,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn what_is_no_file_stays_what_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let null = folder.path().join("null");
+        let directory = tempfile::tempdir().unwrap();
+        let null = directory.path().join("null");
         mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
         merge_into(&null, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
         assert!(!fs::metadata(&null).unwrap().is_file());
@@ -255,8 +211,8 @@ mod tests {
 
     #[test]
     fn two_that_change_it_at_once_lose_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/config");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/config");
         let names: Vec<String> = (0..8).map(|number| format!("kontiki-{number}")).collect();
         let pair = Pair { certificate: "crt".into(), key: "key".into() };
         let start = std::sync::Barrier::new(names.len());
@@ -268,22 +224,22 @@ mod tests {
                 });
             }
         });
-        assert_eq!(read(&path).unwrap()["contexts"].as_array().unwrap().len(), names.len());
-        fs::write(folder.path().join("new/config.lock"), "").unwrap();
-        let refused = change(&path, Duration::ZERO, Ok).unwrap_err().to_string();
-        assert!(refused.contains("config.lock is there"), "{refused}");
+        assert_eq!(Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().contexts.len(), names.len());
+        fs::write(directory.path().join("new/config.lock"), "").unwrap();
+        let refused = change(&path, Duration::ZERO, |_| Ok(())).unwrap_err().to_string();
+        assert!(refused.contains("config.lock exists"), "{refused}");
     }
 
     #[test]
     fn a_folder_that_many_want_at_once_is_made_once() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let (start, owner) = (std::sync::Barrier::new(8), (geteuid().as_raw(), getegid().as_raw()));
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {
                     for round in 0..200 {
                         start.wait();
-                        make_folder(&folder.path().join(format!("{round}/kube")), owner).unwrap();
+                        create_directory_for(&directory.path().join(format!("{round}/kube")), owner).unwrap();
                     }
                 });
             }
@@ -293,6 +249,10 @@ mod tests {
     #[test]
     fn a_file_that_is_no_map_is_left_alone() {
         let pair = Pair { certificate: String::new(), key: String::new() };
-        assert!(merge(json!("text"), &access(&pair)).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        fs::write(&path, "text").unwrap();
+        assert!(merge_into(&path, &access(&pair)).is_err());
+        assert_eq!(fs::read_to_string(&path).unwrap(), "text");
     }
 }

@@ -1,6 +1,6 @@
-//! Servers that a kubeconfig names: webhooks which whoever runs this server has chosen, and not the cluster's users.
+//! A client for webhooks that the server's operator configures with a kubeconfig, as opposed to those registered through the API.
 //!
-//! In: the file, and a way to read those that it names. Out: JSON for JSON, within a deadline.
+//! It is built from the kubeconfig and a function that reads the files it refers to, and exchanges JSON within a deadline.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/webhook/#configuration-file-format>
 
 use std::{
@@ -11,118 +11,67 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::Full;
+use kontiki_api::kubeconfig::{Kubeconfig, ReadFile, User};
 use rustls::ClientConfig;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Answer, Connections, Credential, Identity, Target, reread::Reread, tls};
 
-/// How often a question is put at most.
+/// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
-/// How long a server has before it is asked again; half as long again each time.
+/// Delay before the first retry; each further one is 1.5 times as long.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A server, and how it is spoken to.
+/// A webhook server and its connection pool.
 #[derive(Clone, Debug)]
 pub struct Server {
-    way: Reread<Way>,
+    endpoint: Reread<Endpoint>,
     connections: Arc<Connections>,
 }
 
-/// How it is spoken to, as the files say it at the moment.
-struct Way {
+/// Address, TLS settings and credentials, from the current contents of the files.
+struct Endpoint {
     target: Target,
-    /// Without TLS there is none.
+    /// `None` for plain HTTP.
     tls: Option<Arc<ClientConfig>>,
-    shown: Credential,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct File {
-    clusters: Vec<Named>,
-    users: Vec<Named>,
-    contexts: Vec<Named>,
-    current_context: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Named {
-    name: String,
-    cluster: Cluster,
-    user: User,
-    context: Context,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct Cluster {
-    server: String,
-    certificate_authority: String,
-    certificate_authority_data: String,
-    insecure_skip_tls_verify: bool,
-    proxy_url: String,
-    tls_server_name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct User {
-    client_certificate: String,
-    client_certificate_data: String,
-    client_key: String,
-    client_key_data: String,
-    token: String,
-    #[serde(rename = "tokenFile")]
-    token_file: String,
-    username: String,
-    password: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Context {
-    cluster: String,
-    user: String,
+    credential: Credential,
 }
 
 impl Server {
-    /// Reads a kubeconfig; `read` reads a file that it names, by a path as it stands there.
+    /// Parses a kubeconfig. `read` reads a file that it refers to, by the path as written there.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The kubeconfig is invalid, or a file that it refers to cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
-        Ok(Self { way: Reread::new(move || Way::parse(&text, &read))?, connections: Arc::default() })
+        Ok(Self { endpoint: Reread::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
     }
 
-    /// Reads a kubeconfig from its file; files that it names lie beside it.
+    /// Reads a kubeconfig file. Relative paths in it start at its directory.
     ///
     /// # Errors
-    /// It cannot be read, or what is wrong with it.
+    /// The file cannot be read, or [`Self::parse`] fails.
     pub fn load(path: &Path) -> Result<Self, String> {
         let text = std::fs::read(path).map_err(|error| error.to_string())?;
-        let folder = path.parent().unwrap_or(Path::new("")).to_owned();
-        Self::parse(&text, move |file| std::fs::read(folder.join(file)))
+        let directory = path.parent().unwrap_or(Path::new("")).to_owned();
+        Self::parse(&text, move |file| std::fs::read(directory.join(file)))
     }
 
-    /// Posts JSON and reads the answer; nothing, where the server says nothing.
+    /// Posts JSON and returns the response body, or null if that is not JSON.
     ///
     /// # Errors
-    /// It could not be reached, or refused.
+    /// The server is unreachable or returns an error status.
     pub async fn post(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
         self.exchange(body, tokio::time::Instant::now() + deadline).await.map_err(|failure| failure.error)
     }
 
-    /// The same for questions that somebody waits for: a server that may have an answer in a moment is asked again.
+    /// Like [`Self::post`], but retries temporary failures with backoff.
     ///
     /// # Errors
-    /// It could not be reached, or has refused to the end.
+    /// The server is unreachable, or returns an error status on the last attempt.
     pub async fn ask(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
         let (until, mut pause) = (tokio::time::Instant::now() + deadline, PAUSE);
         for _ in 1..ATTEMPTS {
@@ -137,21 +86,28 @@ impl Server {
     }
 
     async fn exchange(&self, body: &Value, until: tokio::time::Instant) -> Result<Value, Failure> {
-        let way = self.way.at(Instant::now());
-        let target = &way.target;
+        let endpoint = self.endpoint.at(Instant::now());
+        let target = &endpoint.target;
         let mut request = Request::builder().method(Method::POST).uri(&target.path);
         request = request.header(header::CONTENT_TYPE, "application/json").header(header::ACCEPT, "application/json");
         request = request.header(header::HOST, target.host_header()?);
-        if let Some(authorization) = &way.shown.authorization {
+        if let Some(authorization) = &endpoint.credential.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
         let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(|error| error.to_string())?;
         let addresses = vec![target.authority()];
-        let work = self.connections.ask(addresses, target, way.shown.identity.as_ref(), || Ok(way.tls.clone()), request, until);
+        let work = self.connections.ask(
+            addresses,
+            target,
+            endpoint.credential.identity.as_ref(),
+            || Ok(endpoint.tls.clone()),
+            request,
+            until,
+        );
         let answered = tokio::time::timeout_at(until, work).await;
         let Answer { code, headers, body } = answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))?;
         if !code.is_success() {
-            let error = format!("it answered {code}: {}", String::from_utf8_lossy(&body).trim());
+            let error = format!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
             let is_temporary = matches!(code.as_u16(), 429 | 500 | 504) || headers.contains_key(header::RETRY_AFTER);
             return Err(Failure { error, is_temporary });
         }
@@ -159,10 +115,10 @@ impl Server {
     }
 }
 
-/// Why there is no answer.
+/// A failed request.
 struct Failure {
     error: String,
-    /// There may be one in a moment.
+    /// Whether a retry may succeed.
     is_temporary: bool,
 }
 
@@ -172,18 +128,17 @@ impl From<String> for Failure {
     }
 }
 
-impl Way {
+impl Endpoint {
     fn parse(text: &[u8], read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self, String> {
-        let file: File = serde_norway::from_slice(text).map_err(|error| error.to_string())?;
-        let (cluster, user) = file.chosen()?;
+        let (cluster, user) = Kubeconfig::parse(text).and_then(|config| config.resolve()).map_err(|error| error.to_string())?;
         let url = url::Url::parse(&cluster.server).map_err(|error| format!("server {:?}: {error}", cluster.server))?;
-        let authorities = data_or_file(&cluster.certificate_authority_data, &cluster.certificate_authority, read)?;
+        let authorities = cluster.ca_certificates(read).map_err(|error| error.to_string())?;
         let config = serde_json::json!({ "url": cluster.server });
         let mut target = Target::of_client_config(&config)?;
         target.insecure = cluster.insecure_skip_tls_verify;
         (target.proxy, target.certificate_name) = (cluster.proxy_url, cluster.tls_server_name);
-        let shown = user.credential(read)?;
-        let identity = shown.identity.as_ref().map(Identity::resolver).transpose()?;
+        let credential = credential(&user, read)?;
+        let identity = credential.identity.as_ref().map(Identity::resolver).transpose()?;
         let trust = match &authorities {
             _ if target.insecure => tls::Trust::Anyone,
             Some(authorities) => tls::Trust::Authorities(authorities),
@@ -193,63 +148,28 @@ impl Way {
             "http" => None,
             _ => Some(tls::config(trust, identity)?),
         };
-        Ok(Self { target, tls, shown })
+        Ok(Self { target, tls, credential })
     }
 }
 
-/// What a kubeconfig says itself, or in a file of its own.
-fn data_or_file(data: &str, path: &str, read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Option<Vec<u8>>, String> {
-    match (data, path) {
-        ("", "") => Ok(None),
-        ("", path) => read(Path::new(path)).map(Some).map_err(|error| format!("{path}: {error}")),
-        (data, _) => BASE64_STANDARD.decode(data).map(Some).map_err(|error| error.to_string()),
-    }
-}
-
-/// What each user of a kubeconfig shows, by name, and which of them the current context names.
+/// The credentials of each user of a kubeconfig by name, and the name of the current context's user.
 pub(super) fn users(
     text: &[u8],
     read: &impl Fn(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<(BTreeMap<String, Credential>, Option<String>), String> {
-    let file: File = serde_norway::from_slice(text).map_err(|error| error.to_string())?;
-    let current = file.contexts.into_iter().find(|named| named.name == file.current_context).map(|named| named.context.user);
-    let users = file.users.into_iter().map(|named| Ok((named.name, named.user.credential(read)?)));
+    let config = Kubeconfig::parse(text).map_err(|error| error.to_string())?;
+    let current = config.context().map(|context| context.user.clone());
+    let users = config.users.into_iter().map(|named| Ok((named.name, credential(&named.user, read)?)));
     Ok((users.collect::<Result<_, String>>()?, current))
 }
 
-impl User {
-    fn credential(&self, read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Credential, String> {
-        // A file counts before what stands beside its name, which is for when it cannot be read.
-        let token = match data_or_file("", &self.token_file, read) {
-            Ok(Some(token)) => String::from_utf8_lossy(&token).trim().to_owned(),
-            Err(error) if self.token.is_empty() => return Err(error),
-            _ => self.token.clone(),
-        };
-        let authorization = match (token.as_str(), self.username.as_str()) {
-            ("", "") => None,
-            ("", name) => Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{}", self.password)))),
-            (token, _) => Some(format!("Bearer {token}")),
-        };
-        let authorization = authorization.map(HeaderValue::try_from).transpose().map_err(|error| error.to_string())?;
-        let certificate = data_or_file(&self.client_certificate_data, &self.client_certificate, read)?;
-        let key = data_or_file(&self.client_key_data, &self.client_key, read)?;
-        let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
-        Ok(Credential { authorization, identity })
-    }
-}
-
-impl File {
-    /// Cluster and user of the current context; the only ones, where there is none.
-    fn chosen(self) -> Result<(Cluster, User), String> {
-        let context = self.contexts.into_iter().find(|named| named.name == self.current_context).map(|named| named.context);
-        let (mut clusters, mut users) = (self.clusters, self.users);
-        if let Some(Context { cluster, user }) = context {
-            clusters.retain(|named| named.name == cluster);
-            users.retain(|named| named.name == user);
-        }
-        let cluster = clusters.into_iter().next().ok_or("it names no cluster")?.cluster;
-        Ok((cluster, users.into_iter().next().unwrap_or_default().user))
-    }
+fn credential(user: &User, read: ReadFile<'_>) -> Result<Credential, String> {
+    let authorization = user.authorization(read).map_err(|error| error.to_string())?;
+    let authorization = authorization.map(HeaderValue::try_from).transpose().map_err(|error| error.to_string())?;
+    let certificate = user.certificate(read).map_err(|error| error.to_string())?;
+    let key = user.key(read).map_err(|error| error.to_string())?;
+    let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
+    Ok(Credential { authorization, identity })
 }
 
 #[cfg(test)]
@@ -265,12 +185,12 @@ mod tests {
         let text = "{current-context: b, contexts: [{name: b, context: {cluster: two, user: me}}], clusters: [\
             {name: one, cluster: {server: 'https://one'}}, {name: two, cluster: {server: 'http://two:81/x', certificate-authority: ca}}],\
             users: [{name: me, user: {token: t}}]}";
-        let way = Way::parse(text.as_bytes(), &|_: &Path| Ok(Vec::new())).unwrap();
-        assert_eq!((way.target.host.as_str(), way.target.port, way.target.path.as_str()), ("two", 81, "/x"));
-        assert!(way.tls.is_none() && way.shown.authorization.unwrap() == "Bearer t");
+        let endpoint = Endpoint::parse(text.as_bytes(), &|_: &Path| Ok(Vec::new())).unwrap();
+        assert_eq!((endpoint.target.host.as_str(), endpoint.target.port, endpoint.target.path.as_str()), ("two", 81, "/x"));
+        assert!(endpoint.tls.is_none() && endpoint.credential.authorization.unwrap() == "Bearer t");
         let missing = Server::parse(text.as_bytes(), |_| Err(io::ErrorKind::NotFound.into())).unwrap_err();
         assert!(missing.starts_with("ca: "), "{missing}");
-        assert_eq!(Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err(), "it names no cluster");
+        assert_eq!(Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err(), "the kubeconfig selects no cluster");
     }
 
     #[tokio::test]
@@ -300,16 +220,5 @@ mod tests {
             let answer = server.post(&Value::Null, Duration::from_secs(60)).await;
             assert_eq!(answer.is_ok(), is_good, "{name}: {answer:?}");
         }
-    }
-
-    #[test]
-    fn a_file_with_a_token_counts_before_a_token() {
-        let user = |token: &str| User { token: token.to_owned(), token_file: "t".to_owned(), ..User::default() };
-        let shown =
-            |user: User, read: &dyn Fn(&Path) -> io::Result<Vec<u8>>| user.credential(&read).map(|shown| shown.authorization);
-        let bearer = |token: &'static str| Ok(Some(HeaderValue::from_static(token)));
-        assert_eq!(shown(user("old"), &|_| Ok(b"new\n".to_vec())), bearer("Bearer new"));
-        assert_eq!(shown(user("old"), &|_| Err(io::ErrorKind::NotFound.into())), bearer("Bearer old"));
-        assert!(shown(user(""), &|_| Err(io::ErrorKind::NotFound.into())).is_err());
     }
 }
