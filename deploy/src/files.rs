@@ -1,4 +1,4 @@
-//! Writing small files so that a reader sees the old or the new one, never half of one.
+//! File helpers, including atomic writes: a reader sees the old contents or the new, never a partial file.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -25,11 +25,11 @@ pub fn write_for(owner: Owner, path: &Path, contents: &[u8], mode: u32) -> Resul
 }
 
 fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Result<()> {
-    if says(path, contents, mode) {
+    if is_unchanged(path, contents, mode) {
         return Ok(());
     }
-    let folder = path.parent().context("a file needs a folder")?;
-    fs::create_dir_all(folder).with_context(|| format!("create folder {}", folder.display()))?;
+    let folder = path.parent().context("the path has no parent directory")?;
+    fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || -> std::io::Result<()> {
         // The folder may be a user's: a link that lies there must not lead root to another file. What cannot go fails below.
@@ -46,7 +46,7 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
     write().with_context(|| format!("write {}", path.display()))
 }
 
-fn says(path: &Path, contents: &[u8], mode: u32) -> bool {
+fn is_unchanged(path: &Path, contents: &[u8], mode: u32) -> bool {
     let same_mode = fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o7777 == mode);
     same_mode && fs::read(path).is_ok_and(|found| found == contents)
 }

@@ -1,12 +1,10 @@
-//! How a cluster comes to life.
+//! Cluster provisioning and local clusters.
 //!
-//! In: a cluster's name and shape. Out: keys and certificates, configuration of every node, and,
-//! for a cluster on this machine, the nodes themselves: each a machine in small with namespaces,
-//! an address, a data folder, a cgroup and an init of its own, watched by one supervisor.
+//! From a cluster's name and shape, this crate generates keys, certificates and each node's configuration. For a local cluster
+//! it also runs the nodes: each has its own namespaces, address, data directory, cgroup and init, under one supervisor.
 //!
-//! Invariant: everything that a local cluster leaves on the host (processes, cgroups, the link
-//! namespace, files) carries the cluster's name, so that [`local::down`] finds it all without
-//! remembering anything.
+//! Invariant: everything that a local cluster creates on the host (processes, cgroups, the link namespace, files) is named
+//! after the cluster, so that [`local::down`] finds it without any recorded state.
 //!
 //! Start reading at [`shape`] (what a cluster consists of), then [`pki`], then [`local`].
 

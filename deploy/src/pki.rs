@@ -1,8 +1,8 @@
-//! Keys and certificates of a cluster.
+//! A cluster's keys and certificates.
 //!
-//! Three authorities: one for the API and the nodes; one for the store's members and clients, so
-//! that a node's certificate opens no store; one for what API servers show to those that extend them. Leaf certificates name a user in the common name and
-//! groups in the organization, as Kubernetes reads them:
+//! There are three CAs: one for the API servers and the nodes; one for the store's members and clients, so that a node's
+//! certificate gives no access to the store; and the front-proxy CA, for requests to aggregated API servers. As Kubernetes
+//! expects, a leaf certificate has the user in its common name and the groups in its organization:
 //! <https://kubernetes.io/docs/setup/best-practices/certificates/>.
 
 use std::{net::IpAddr, path::Path};
@@ -63,11 +63,11 @@ pub struct Authority {
 impl Authority {
     /// Makes a new authority of that name.
     pub fn generate(common_name: &str) -> Result<Self> {
-        let key = KeyPair::generate().context("generate the key of an authority")?;
+        let key = KeyPair::generate().context("generate a CA key")?;
         let mut parameters = parameters(common_name, &[])?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        let certificate = parameters.self_signed(&key).context("sign the certificate of an authority")?;
+        let certificate = parameters.self_signed(&key).context("sign a CA certificate")?;
         let pair = Pair { certificate: certificate.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(parameters, key), pair })
     }
@@ -107,7 +107,7 @@ impl Authority {
             parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         for name in leaf.dns_names {
-            let name = name.as_str().try_into().with_context(|| format!("name {name} for a certificate"))?;
+            let name = name.as_str().try_into().with_context(|| format!("invalid DNS name {name} for a certificate"))?;
             parameters.subject_alt_names.push(SanType::DnsName(name));
         }
         parameters.subject_alt_names.extend(leaf.addresses.iter().map(|address| SanType::IpAddress(*address)));
@@ -120,7 +120,7 @@ impl Authority {
 
 /// A key for service-account tokens: private PKCS #8 and public PEM.
 pub fn service_account_key() -> Result<(String, String)> {
-    let key = KeyPair::generate().context("generate the service-account key")?;
+    let key = KeyPair::generate().context("generate the ServiceAccount signing key")?;
     Ok((key.serialize_pem(), key.public_key_pem()))
 }
 

@@ -1,5 +1,5 @@
-//! What a local cluster consists of: pure arithmetic from a name and two numbers to nodes,
-//! addresses and the settings of each process.
+//! The specification of a local cluster. Node names, addresses and per-process settings are derived from the cluster's name
+//! and its numbers of servers and agents, without I/O.
 
 pub mod kubelet;
 mod request;
@@ -96,7 +96,7 @@ impl FromStr for IpFamily {
         match text {
             "ipv4" => Ok(Self::Ipv4),
             "dual" => Ok(Self::Dual),
-            _ => Err("ipv4, or dual for IPv4 and IPv6".to_owned()),
+            _ => Err("use ipv4, or dual for IPv4 and IPv6".to_owned()),
         }
     }
 }
@@ -257,7 +257,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
     if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(legal) || name.starts_with(['-', '.']) {
         return Err(format!(
-            "--name {name:?}: 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, no dash or dot first"
+            "--name {name:?}: use 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, starting with a letter or digit"
         ));
     }
     Ok(())
@@ -351,13 +351,13 @@ impl Shape {
     pub fn validate(&self) -> Result<()> {
         let mut mistakes: Vec<String> = check_name(&self.name).err().into_iter().collect();
         if !(1..=SERVERS_MAX).contains(&self.servers) {
-            mistakes.push(format!("--servers {}: 1 to {SERVERS_MAX}", self.servers));
+            mistakes.push(format!("--servers {}: must be 1 to {SERVERS_MAX}", self.servers));
         }
         if self.agents > AGENTS_MAX {
-            mistakes.push(format!("--agents {}: at most {AGENTS_MAX}", self.agents));
+            mistakes.push(format!("--agents {}: must be at most {AGENTS_MAX}", self.agents));
         }
         if self.port == 0 {
-            mistakes.push("--port 0: 1 to 65535".to_owned());
+            mistakes.push("--port 0: must be 1 to 65535".to_owned());
         }
         if mistakes.is_empty() { Ok(()) } else { bail!(mistakes.join("; ")) }
     }

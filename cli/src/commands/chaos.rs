@@ -1,4 +1,4 @@
-//! `kontiki chaos`: trouble by plan for a cluster on this machine.
+//! `kontiki chaos`: fault-injection scenarios for a local cluster.
 
 use std::process::ExitCode;
 
@@ -16,9 +16,9 @@ use kontiki_deploy::local::{
 /// Subcommands of `kontiki chaos`.
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Print the scenarios
+    /// List the scenarios
     List,
-    /// Run a scenario, print what happens, and fail if the cluster does not recover or loses what it acknowledged
+    /// Run a scenario and print a timeline; fail if the cluster does not recover or loses an acknowledged write
     Run(Arguments),
 }
 
@@ -27,10 +27,10 @@ pub enum Command {
 pub struct Arguments {
     /// Name of the scenario
     scenario: String,
-    /// Decides the order of the faults and their places; the same one repeats them
+    /// Seed for the order and targets of the faults; the same seed repeats them [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// URL that is asked ten times a second meanwhile, such as a node port of your own software; may be given again
+    /// HTTP URL to request ten times a second during the run, such as a node port of your application; may be repeated
     #[arg(long, value_name = "URL", value_parser = |text: &str| check_address(text).map_err(|error| format!("{error:#}")))]
     probe: Vec<Uri>,
     /// Name of the cluster
@@ -38,7 +38,7 @@ pub struct Arguments {
     name: String,
 }
 
-/// Does it.
+/// Runs the subcommand.
 pub fn run(command: Command) -> Result<ExitCode> {
     let arguments = match command {
         Command::List => {
@@ -52,6 +52,6 @@ pub fn run(command: Command) -> Result<ExitCode> {
     let cancel = runtime.block_on(async { super::until_signal() })?;
     let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
     let options = Options { cluster: arguments.name, scenario: arguments.scenario, seed, addresses: arguments.probe };
-    let is_kept = run::run(runtime.handle(), &options, &cancel)?;
-    Ok(if is_kept { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let passed = run::run(runtime.handle(), &options, &cancel)?;
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

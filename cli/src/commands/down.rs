@@ -1,8 +1,8 @@
-//! `kontiki down`.
+//! `kontiki down`: stops and removes a local cluster.
 
 use anyhow::Result;
 use kontiki_deploy::local::{
-    down::{self, Left},
+    down::{self, Outcome},
     preflight,
 };
 
@@ -12,7 +12,7 @@ pub struct Arguments {
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
-    /// Leave the cluster's data for the next `kontiki up`
+    /// Only stop the cluster, and keep its data for the next `kontiki up`
     #[arg(long)]
     keep_data: bool,
 }
@@ -21,16 +21,18 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<()> {
     preflight::require_root()?;
     let left = down::run(&arguments.name, arguments.keep_data)?;
-    println!("{}", farewell(&arguments.name, &left));
+    println!("{}", summary(&arguments.name, &left));
     Ok(())
 }
 
-fn farewell(name: &str, left: &Left) -> String {
+fn summary(name: &str, left: &Outcome) -> String {
     match left {
-        Left::NoCluster => format!("there is no cluster {name}; `kontiki list` shows the clusters"),
-        Left::Nothing => format!("cluster {name} is gone"),
-        Left::Data(folder) => format!("cluster {name} is stopped; its data stays in {}", folder.display()),
-        Left::Folder(folder, error) => format!("cluster {name} is removed, but {} stays: {error}", folder.display()),
+        Outcome::NotFound => format!("there is no cluster {name}; `kontiki list` shows the clusters"),
+        Outcome::Removed => format!("cluster {name} was deleted"),
+        Outcome::DataKept(folder) => format!("cluster {name} is stopped; its data is kept in {}", folder.display()),
+        Outcome::DirectoryKept(folder, error) => {
+            format!("removed cluster {name}, but cannot remove {}: {error}", folder.display())
+        }
     }
 }
 
@@ -40,9 +42,9 @@ mod tests {
 
     #[test]
     fn a_cluster_is_called_gone_only_if_nothing_is_left() {
-        assert_eq!(farewell("c", &Left::Nothing), "cluster c is gone");
-        assert_eq!(farewell("c", &Left::Data("/c".into())), "cluster c is stopped; its data stays in /c");
-        let folder = Left::Folder("/c".into(), std::io::Error::other("not empty"));
-        assert_eq!(farewell("c", &folder), "cluster c is removed, but /c stays: not empty");
+        assert_eq!(summary("c", &Outcome::Removed), "cluster c was deleted");
+        assert_eq!(summary("c", &Outcome::DataKept("/c".into())), "cluster c is stopped; its data is kept in /c");
+        let folder = Outcome::DirectoryKept("/c".into(), std::io::Error::other("not empty"));
+        assert_eq!(summary("c", &folder), "removed cluster c, but cannot remove /c: not empty");
     }
 }

@@ -1,4 +1,4 @@
-//! `kontiki image`: images on the nodes of a local cluster, or of this machine.
+//! `kontiki image`: imports images into the nodes of a local cluster, or into this machine's agent.
 
 use std::{
     io::{self, IsTerminal, Write},

@@ -1,4 +1,4 @@
-//! `kontiki logs`: what the processes of a node of a cluster on this machine say.
+//! `kontiki logs`: prints the logs of a node of a local cluster.
 
 use std::{
     fs::File,
@@ -18,10 +18,10 @@ const POLL: Duration = Duration::from_millis(200);
 pub struct Arguments {
     /// Name of the node
     node: String,
-    /// One of its processes: server or agent; all of them if not given
+    /// Print only the log of this process: server or agent [default: all of the node's processes]
     #[arg(long)]
     part: Option<String>,
-    /// Go on with what is written from now on
+    /// Keep printing new output as it is written
     #[arg(long, short)]
     follow: bool,
     /// Name of the cluster
@@ -40,9 +40,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let parts: Vec<&str> =
         node.role.processes().iter().copied().filter(|part| arguments.part.as_deref().is_none_or(|only| only == *part)).collect();
     if parts.is_empty() {
-        bail!("{} runs {}", node.name, node.role.processes().join(" and "));
+        bail!("invalid --part: {} runs {}", node.name, node.role.processes().join(" and "));
     }
-    let mut files: Vec<Followed> = parts.iter().map(|part| Followed::new(paths.node_log(&node.name, part))).collect();
+    let mut files: Vec<LogTail> = parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
     loop {
         for (file, part) in files.iter_mut().zip(&parts) {
             let text = file.more()?;
@@ -66,12 +66,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// A file that grows.
-struct Followed {
+struct LogTail {
     path: PathBuf,
     read: u64,
 }
 
-impl Followed {
+impl LogTail {
     fn new(path: PathBuf) -> Self {
         Self { path, read: 0 }
     }
@@ -83,7 +83,7 @@ impl Followed {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(vec![]),
             opened => opened.with_context(|| format!("open {}", path.display()))?,
         };
-        file.seek(SeekFrom::Start(self.read)).context("find the place in the log")?;
+        file.seek(SeekFrom::Start(self.read)).context("seek in the log")?;
         let mut text = Vec::new();
         file.read_to_end(&mut text).with_context(|| format!("read {}", path.display()))?;
         self.read += text.len() as u64;
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn a_log_is_told_once() {
         let path = std::env::temp_dir().join(format!("kontiki-logs-{}", std::process::id()));
-        let mut followed = Followed::new(path.clone());
+        let mut followed = LogTail::new(path.clone());
         assert_eq!(followed.more().unwrap(), b"");
         std::fs::write(&path, "one\n").unwrap();
         assert_eq!(followed.more().unwrap(), b"one\n");

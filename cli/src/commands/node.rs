@@ -1,11 +1,11 @@
-//! `kontiki node`: trouble for single nodes of a local cluster; and the two steps of such a node's start.
+//! `kontiki node`, which injects faults into single nodes of a local cluster, and the internal `node-launch` and `node-init`.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use kontiki_deploy::local::{
+    faults::{self, Action},
     node_init, preflight,
-    trouble::{self, Action},
 };
 
 use crate::settings;
@@ -27,7 +27,7 @@ pub struct Launch {
     /// The node.
     #[command(flatten)]
     pub node: Arguments,
-    /// Files that each of its processes may have open, until it asks for more
+    /// Initial soft limit on open files for the node's processes
     #[arg(long)]
     pub open_files: Option<u64>,
 }
@@ -52,8 +52,8 @@ pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
 /// Flags of `kontiki node`.
 #[derive(clap::Args)]
 pub struct Trouble {
-    /// What happens to the node
-    action: Word,
+    /// Action to apply to the node
+    action: NodeAction,
     /// Name of the node
     node: String,
     /// Name of the cluster
@@ -62,39 +62,39 @@ pub struct Trouble {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-enum Word {
-    /// End it in order; it stays down
+enum NodeAction {
+    /// Shut the node down gracefully; it stays down
     Stop,
-    /// Start it again after a stop
+    /// Start a stopped node
     Start,
-    /// Cut its power; it is switched on again at once
+    /// Kill every process, as in a power cut; the node restarts immediately
     Kill,
-    /// Kill Kontiki's own processes with -9; containers go on
+    /// Kill Kontiki's own processes with SIGKILL; containers keep running
     Crash,
-    /// Let every process stand still, containers included
+    /// Pause every process, including containers
     Pause,
-    /// Let them go on
+    /// Resume a paused node
     Resume,
-    /// Let no packet in or out
+    /// Drop all packets to and from the node
     Isolate,
-    /// Let packets through again
+    /// Reconnect an isolated node
     Rejoin,
 }
 
-/// Does to the node what was asked for.
+/// Applies the action to the node.
 pub fn run(arguments: &Trouble) -> Result<()> {
     preflight::require_root()?;
     let (action, done) = match arguments.action {
-        Word::Stop => (Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
-        Word::Start => (Action::Start, "is started"),
-        Word::Kill => (Action::Kill, "is killed and starts again"),
-        Word::Crash => (Action::Crash, "lost its processes, which start again; its containers go on"),
-        Word::Pause => (Action::Pause, "stands still until `kontiki node resume`"),
-        Word::Resume => (Action::Resume, "goes on"),
-        Word::Isolate => (Action::Isolate, "is cut off until `kontiki node rejoin`"),
-        Word::Rejoin => (Action::Rejoin, "is connected again"),
+        NodeAction::Stop => (Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
+        NodeAction::Start => (Action::Start, "is starting"),
+        NodeAction::Kill => (Action::Kill, "was killed and is restarting"),
+        NodeAction::Crash => (Action::Crash, "crashed and its Kontiki processes are restarting; its containers keep running"),
+        NodeAction::Pause => (Action::Pause, "is paused until `kontiki node resume`"),
+        NodeAction::Resume => (Action::Resume, "is running again"),
+        NodeAction::Isolate => (Action::Isolate, "is isolated until `kontiki node rejoin`"),
+        NodeAction::Rejoin => (Action::Rejoin, "is connected again"),
     };
-    trouble::act(&arguments.name, &arguments.node, action)?;
+    faults::act(&arguments.name, &arguments.node, action)?;
     println!("{} {done}", arguments.node);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `kontiki snapshot`: the whole state of a store in one file of etcd's format, and a new cluster from such a file.
+//! `kontiki snapshot`: saves a store to a snapshot file in etcd's format, inspects such a file, and restores a member from it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,15 +15,15 @@ pub struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Write what a member holds into a file
+    /// Save a snapshot of a member to a file
     Save(Save),
-    /// Make a new member's data from a file, which may come from etcd
+    /// Create a new member's data directory from a snapshot of Kontiki or etcd
     Restore(Restore),
-    /// Say what is in a file: hash, revision, keys, bytes, version
+    /// Print a snapshot's hash, revision, number of keys, size in bytes and version
     Status {
-        /// The file
+        /// Path of the snapshot file
         file: PathBuf,
-        /// Take a file without a checksum: a copy of `member/snap/db` from etcd's data directory
+        /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data directory
         #[arg(long)]
         skip_hash_check: bool,
     },
@@ -31,27 +31,27 @@ enum Command {
 
 #[derive(clap::Args)]
 struct Save {
-    /// The file
+    /// Path of the snapshot file
     file: PathBuf,
-    /// URL on which a member serves clients: http, https, unix or unixs
+    /// Client URL of a member: http, https, unix or unixs
     #[arg(long, default_value = "http://127.0.0.1:2379")]
     endpoint: String,
-    /// Certificate authority of the store
+    /// CA certificate file for verifying the member
     #[arg(long)]
     cacert: Option<PathBuf>,
-    /// Certificate to show
+    /// Client certificate file
     #[arg(long, requires = "key")]
     cert: Option<PathBuf>,
-    /// Its key
+    /// Private key file of the client certificate
     #[arg(long, requires = "cert")]
     key: Option<PathBuf>,
 }
 
 #[derive(clap::Args)]
 struct Restore {
-    /// The file
+    /// Path of the snapshot file
     file: PathBuf,
-    /// Folder for the member's data
+    /// Data directory of the new member
     #[arg(long)]
     data_dir: PathBuf,
     /// Name of the member
@@ -60,20 +60,20 @@ struct Restore {
     /// Every member of the new cluster as NAME=URL, separated by commas
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Tells clusters with the same URLs apart
+    /// Token that distinguishes clusters with the same peer URLs
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Take a file without a checksum: a copy of `member/snap/db` from etcd's data directory
+    /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data directory
     #[arg(long)]
     skip_hash_check: bool,
-    /// Add this to the last revision and end the history before it; 0 keeps both, which is right for a store that no client has
-    /// seen since. Left out, revisions go on at the time in microseconds, later than any that a client has seen, however often the
-    /// file is restored
+    /// Increase the revision by this amount and compact the earlier history. 0 keeps both, which is safe if no client has used
+    /// the store since the snapshot. By default, revisions continue from the current time in microseconds, which is higher than
+    /// any revision that a client has seen, even if the file is restored repeatedly
     #[arg(long)]
     bump_revision: Option<u32>,
 }
 
-/// Does it.
+/// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<()> {
     match arguments.command {
         Command::Save(save) => {
@@ -84,7 +84,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
         }
         Command::Restore(restore) => self::restore(restore),
         Command::Status { file, skip_hash_check } => {
-            let found = backup::status(&file, skip_hash_check).with_context(|| format!("look into {}", file.display()))?;
+            let found = backup::status(&file, skip_hash_check).with_context(|| format!("inspect {}", file.display()))?;
             println!("{:x}, {}, {}, {}, {}", found.hash, found.revision, found.total_keys, found.total_size, found.version);
             Ok(())
         }
@@ -98,7 +98,7 @@ fn restore(arguments: Restore) -> Result<()> {
     options.initial_cluster_token = arguments.initial_cluster_token;
     for member in arguments.initial_cluster.split(',') {
         let Some((name, url)) = member.split_once('=') else {
-            bail!("--initial-cluster {member:?}: a member is NAME=URL");
+            bail!("--initial-cluster {member:?}: expected NAME=URL");
         };
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }

@@ -1,4 +1,4 @@
-//! `kontiki status`: what is wrong with a cluster on this machine, and what to do.
+//! `kontiki status`: reports the health of a local cluster and suggests remedies.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `kontiki supervise`: watches over the nodes of a cluster on this machine.
+//! `kontiki supervise`: runs the supervisor of a local cluster.
 
 use anyhow::Result;
 use kontiki_deploy::local::supervisor;

@@ -1,4 +1,4 @@
-//! `kontiki up`.
+//! `kontiki up`: creates or starts a local cluster.
 
 mod server_flags;
 
@@ -33,19 +33,19 @@ pub struct Arguments {
     /// Number of agents [default: 2]
     #[arg(long, env = "KONTIKI_AGENTS")]
     agents: Option<u8>,
-    /// Addresses of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
+    /// IP family of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
     #[arg(long, env = "KONTIKI_IP_FAMILY")]
     ip_family: Option<IpFamily>,
-    /// Cluster configuration of kind (kind.x-k8s.io/v1alpha4); - reads standard input
+    /// Path to a kind cluster configuration (kind.x-k8s.io/v1alpha4); - reads standard input
     #[arg(long = "config", value_name = "FILE", conflicts_with_all = ["servers", "agents"])]
     kind_config: Option<PathBuf>,
-    /// Registry mirrors and credentials for the nodes: a registries.yaml of k3s
+    /// Registry mirrors and credentials for the nodes, in the format of k3s' registries.yaml
     #[arg(long, value_name = "FILE", env = "KONTIKI_REGISTRIES")]
     registries: Option<PathBuf>,
-    /// Port of the API on this machine [default: 6443]
+    /// Host port of the API server [default: 6443]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
-    /// Cut pods off from everything outside the cluster; image pulls still work
+    /// Block traffic from pods to destinations outside the cluster; image pulls still work
     #[arg(
         long,
         value_name = "BOOL",

@@ -1,4 +1,4 @@
-//! Whole files through [`parse`].
+//! Tests of [`parse`] with complete configuration files.
 
 use std::{fs, net::Ipv4Addr, path::Path};
 

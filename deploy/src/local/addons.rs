@@ -11,7 +11,7 @@ use crate::shape::Shape;
 /// Creates the objects and labels that are missing.
 pub(super) fn apply(paths: &Paths, shape: &Shape) -> Result<()> {
     label_nodes(paths, shape)?;
-    offer_storage(paths, shape)
+    create_storage_class(paths, shape)
 }
 
 /// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own node.
@@ -53,7 +53,7 @@ fn label_nodes(paths: &Paths, shape: &Shape) -> Result<()> {
 
 /// Claims get folders of their pod's node where the cluster has no class of storage yet, as in kind and minikube, whose
 /// default class has the same name.
-fn offer_storage(paths: &Paths, shape: &Shape) -> Result<()> {
+fn create_storage_class(paths: &Paths, shape: &Shape) -> Result<()> {
     let client = services::client(paths, shape)?;
     let class = json!({
         "apiVersion": "storage.k8s.io/v1",
@@ -73,5 +73,5 @@ fn offer_storage(paths: &Paths, shape: &Shape) -> Result<()> {
         }
         Ok(())
     });
-    offered.context("make the class of storage")
+    offered.context("create the default StorageClass")
 }

@@ -176,7 +176,7 @@ impl Cgroup {
                 break;
             }
             if Instant::now() > deadline {
-                bail!("processes {left:?} of cgroup {} do not exit", self.path().display());
+                bail!("processes {left:?} of cgroup {} did not exit", self.path().display());
             }
             for pid in left {
                 // It may have exited since it was listed.
@@ -188,7 +188,7 @@ impl Cgroup {
         for directory in &directories {
             walk(directory, &mut |cgroup| cgroups.push(cgroup.to_owned()));
         }
-        cgroups.iter().rev().try_for_each(|cgroup| remove_group(cgroup, deadline))
+        cgroups.iter().rev().try_for_each(|cgroup| remove_cgroup(cgroup, deadline))
     }
 }
 
@@ -253,7 +253,7 @@ fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
 }
 
 /// A cgroup is busy for a moment after its last process has exited.
-fn remove_group(group: &Path, deadline: Instant) -> Result<()> {
+fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
     loop {
         match fs::remove_dir(group) {
             Ok(()) => return Ok(()),

@@ -1,6 +1,6 @@
-//! Says in a few lines what is wrong with a local cluster and what to do; pure.
+//! Summarizes the health of a local cluster and suggests remedies. Does no I/O.
 //!
-//! In: what [`super::status`] saw. Out: lines for a person, the worst first.
+//! Takes the state that [`super::status`] collected and returns the lines of `kontiki status`, most severe first.
 
 use crate::shape::{Node, Role};
 
@@ -22,7 +22,7 @@ pub enum Process {
 
 /// A node as this machine sees it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ObservedNode {
     /// Which one.
     pub node: Node,
     /// Its processes.
@@ -46,7 +46,7 @@ pub struct NodeState {
 
 /// A pod that is not well.
 #[derive(Clone, Debug, Default)]
-pub struct PodTrouble {
+pub struct PodProblem {
     /// `namespace/name`.
     pub name: String,
     /// Why, in Kubernetes' words.
@@ -55,7 +55,7 @@ pub struct PodTrouble {
 
 /// What the API tells.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct ApiState {
     /// All nodes.
     pub nodes: Vec<NodeState>,
     /// How many pods run.
@@ -63,7 +63,7 @@ pub struct Told {
     /// How many have not ended and are not Ready.
     pub unready: usize,
     /// Those that are not well.
-    pub troubles: Vec<PodTrouble>,
+    pub problems: Vec<PodProblem>,
 }
 
 /// All that was seen.
@@ -74,9 +74,9 @@ pub struct Observed {
     /// Whether the supervisor runs.
     pub supervised: bool,
     /// Every node.
-    pub nodes: Vec<Seen>,
+    pub nodes: Vec<ObservedNode>,
     /// What the API tells; none if no server answers.
-    pub told: Option<Told>,
+    pub api: Option<ApiState>,
 }
 
 /// What to say.
@@ -100,23 +100,23 @@ pub fn diagnose(seen: &Observed) -> Report {
     }
     let mut advice = Vec::new();
     if !seen.supervised {
-        advice.push(format!("nobody watches over the nodes: `kontiki up --name {name}` starts the supervisor"));
+        advice.push(format!("the supervisor is not running: `kontiki up --name {name}` starts it"));
     }
     let mut lines = vec![servers(seen, &mut advice)];
     processes(seen, &mut advice);
-    match &seen.told {
-        None => lines.push("nodes    nobody knows: no API server answers".to_owned()),
-        Some(told) => {
-            lines.push(nodes(seen, told, &mut advice));
-            lines.extend(pods(told));
-            if let Some(first) = told.troubles.first() {
+    match &seen.api {
+        None => lines.push("nodes    unknown: no API server responds".to_owned()),
+        Some(api) => {
+            lines.push(nodes(seen, api, &mut advice));
+            lines.extend(pods(api));
+            if let Some(first) = api.problems.first() {
                 let (namespace, pod) = first.name.split_once('/').unwrap_or(("default", &first.name));
-                advice.push(format!("`kubectl -n {namespace} describe pod {pod}` tells the events"));
+                advice.push(format!("`kubectl -n {namespace} describe pod {pod}` shows the pod's events"));
             }
         }
     }
     let healthy = advice.is_empty();
-    lines.insert(0, format!("cluster {name}: {}", if healthy { "all is well" } else { "something is wrong" }));
+    lines.insert(0, format!("cluster {name}: {}", if healthy { "healthy" } else { "unhealthy" }));
     Report { healthy, lines, advice }
 }
 
@@ -126,19 +126,19 @@ fn is_stopped(seen: &Observed) -> bool {
 }
 
 fn servers(seen: &Observed, advice: &mut Vec<String>) -> String {
-    let servers: Vec<&Seen> = seen.nodes.iter().filter(|seen| seen.node.role == Role::Server).collect();
+    let servers: Vec<&ObservedNode> = seen.nodes.iter().filter(|seen| seen.node.role == Role::Server).collect();
     let ready = servers.iter().filter(|server| server.api_ready).count();
     let alive = servers.iter().filter(|server| server.process == Process::Running).count();
     let needed = servers.len() / 2 + 1;
     if alive < needed {
         advice.push(format!(
-            "the store needs {needed} of {} servers and {alive} run: nothing can be written until more do",
+            "the store has no quorum ({alive} of {} servers running, {needed} needed): writes fail until more servers start",
             servers.len()
         ));
     }
     for server in servers.iter().filter(|server| server.process == Process::Running && !server.api_ready && alive >= needed) {
         advice.push(format!(
-            "{} runs and is not ready: `kontiki logs {} --name {}`",
+            "{} is running but not ready: see `kontiki logs {} --name {}`",
             server.node.name, server.node.name, seen.name
         ));
     }
@@ -152,36 +152,36 @@ fn processes(seen: &Observed, advice: &mut Vec<String>) {
             Process::Running => {}
             Process::Stopped => advice.push(format!("{node} was stopped: `kontiki node start {node} --name {name}`")),
             Process::Paused => advice.push(format!("{node} is paused: `kontiki node resume {node} --name {name}`")),
-            Process::Down => advice.push(format!("{node} does not run: see the end of `kontiki logs {node} --name {name}`")),
+            Process::Down => advice.push(format!("{node} is not running: see the end of `kontiki logs {node} --name {name}`")),
         }
     }
 }
 
-fn nodes(seen: &Observed, told: &Told, advice: &mut Vec<String>) -> String {
+fn nodes(seen: &Observed, api: &ApiState, advice: &mut Vec<String>) -> String {
     let runs = |name: &str| seen.nodes.iter().any(|one| one.node.name == name && one.process == Process::Running);
-    for node in &told.nodes {
+    for node in &api.nodes {
         let (name, cluster) = (&node.name, &seen.name);
         if !node.complaints.is_empty() {
             advice.push(format!("{name}: {}", node.complaints.join("; ")));
         }
         if !node.ready && runs(name) {
-            advice.push(format!("{name} runs and is not heard: `kontiki node rejoin {name} --name {cluster}` if it is isolated"));
+            advice.push(format!("{name} is running but NotReady: if isolated, `kontiki node rejoin {name} --name {cluster}`"));
         }
         if node.cordoned {
-            advice.push(format!("{name} takes no new pods: `kubectl uncordon {name}`"));
+            advice.push(format!("{name} is cordoned: `kubectl uncordon {name}`"));
         }
     }
-    for one in seen.nodes.iter().filter(|one| !told.nodes.iter().any(|node| node.name == one.node.name)) {
+    for one in seen.nodes.iter().filter(|one| !api.nodes.iter().any(|node| node.name == one.node.name)) {
         advice.push(format!("{} never registered: see `kontiki logs {} --name {}`", one.node.name, one.node.name, seen.name));
     }
-    format!("nodes    {} of {} Ready", told.nodes.iter().filter(|node| node.ready).count(), seen.nodes.len())
+    format!("nodes    {} of {} Ready", api.nodes.iter().filter(|node| node.ready).count(), seen.nodes.len())
 }
 
-fn pods(told: &Told) -> Vec<String> {
-    let mut lines = vec![format!("pods     {} running, {} not well", told.running, told.troubles.len())];
-    lines.extend(told.troubles.iter().take(PODS_MAX).map(|pod| format!("         {}: {}", pod.name, pod.reason)));
-    if told.troubles.len() > PODS_MAX {
-        lines.push(format!("         and {} more", told.troubles.len() - PODS_MAX));
+fn pods(api: &ApiState) -> Vec<String> {
+    let mut lines = vec![format!("pods     {} running, {} failing", api.running, api.problems.len())];
+    lines.extend(api.problems.iter().take(PODS_MAX).map(|pod| format!("         {}: {}", pod.name, pod.reason)));
+    if api.problems.len() > PODS_MAX {
+        lines.push(format!("         and {} more", api.problems.len() - PODS_MAX));
     }
     lines
 }
@@ -192,10 +192,10 @@ mod tests {
 
     use super::*;
 
-    fn seen(name: &str, process: Process) -> Seen {
+    fn seen(name: &str, process: Process) -> ObservedNode {
         let role = if name.starts_with("server") { Role::Server } else { Role::Agent };
         let node = Node { name: name.into(), role, address: Ipv4Addr::LOCALHOST };
-        Seen { node, process, api_ready: role == Role::Server && process == Process::Running }
+        ObservedNode { node, process, api_ready: role == Role::Server && process == Process::Running }
     }
 
     fn ready(name: &str) -> NodeState {
@@ -205,8 +205,8 @@ mod tests {
     fn observed(processes: [Process; 4]) -> Observed {
         let names = ["server-1", "server-2", "server-3", "agent-1"];
         let nodes = names.into_iter().zip(processes).map(|(name, process)| seen(name, process)).collect();
-        let told = Told { nodes: names.map(ready).to_vec(), running: 7, unready: 0, troubles: vec![] };
-        Observed { name: "dev".into(), supervised: true, nodes, told: Some(told) }
+        let api = ApiState { nodes: names.map(ready).to_vec(), running: 7, unready: 0, problems: vec![] };
+        Observed { name: "dev".into(), supervised: true, nodes, api: Some(api) }
     }
 
     #[test]
@@ -215,23 +215,23 @@ mod tests {
         assert!(report.healthy && report.advice.is_empty(), "{report:?}");
         assert_eq!(
             report.lines,
-            ["cluster dev: all is well", "servers  3 of 3 ready", "nodes    4 of 4 Ready", "pods     7 running, 0 not well"]
+            ["cluster dev: healthy", "servers  3 of 3 ready", "nodes    4 of 4 Ready", "pods     7 running, 0 failing"]
         );
     }
 
     #[test]
     fn each_trouble_comes_with_what_to_do() {
         let mut seen = observed([Process::Running, Process::Stopped, Process::Running, Process::Paused]);
-        if let Some(told) = &mut seen.told {
-            told.nodes[0].complaints.push("MemoryPressure".into());
-            told.nodes[2].ready = false;
-            let trouble = |number: usize| PodTrouble { name: format!("shop/web-{number}"), reason: "ImagePullBackOff".into() };
-            told.troubles = (0..5).map(trouble).collect();
+        if let Some(api) = &mut seen.api {
+            api.nodes[0].complaints.push("MemoryPressure".into());
+            api.nodes[2].ready = false;
+            let trouble = |number: usize| PodProblem { name: format!("shop/web-{number}"), reason: "ImagePullBackOff".into() };
+            api.problems = (0..5).map(trouble).collect();
         }
         let report = diagnose(&seen);
         let all = [report.lines.join("\n"), report.advice.join("\n")].join("\n");
         for part in [
-            "something is wrong",
+            "unhealthy",
             "servers  2 of 3 ready",
             "nodes    3 of 4 Ready",
             "shop/web-0: ImagePullBackOff",
@@ -239,7 +239,7 @@ mod tests {
             "`kontiki node start server-2 --name dev`",
             "`kontiki node resume agent-1 --name dev`",
             "server-1: MemoryPressure",
-            "server-3 runs and is not heard",
+            "server-3 is running but NotReady",
             "`kubectl -n shop describe pod web-0`",
         ] {
             assert!(all.contains(part), "{part} is not in:\n{all}");
@@ -250,9 +250,9 @@ mod tests {
     #[test]
     fn without_a_quorum_that_is_said() {
         let mut seen = observed([Process::Running, Process::Down, Process::Down, Process::Running]);
-        seen.told = None;
+        seen.api = None;
         let report = diagnose(&seen);
-        assert!(report.advice.iter().any(|line| line.contains("needs 2 of 3 servers and 1 run")), "{report:?}");
-        assert!(report.lines.iter().any(|line| line.contains("no API server answers")), "{report:?}");
+        assert!(report.advice.iter().any(|line| line.contains("1 of 3 servers running, 2 needed")), "{report:?}");
+        assert!(report.lines.iter().any(|line| line.contains("no API server responds")), "{report:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Removes a local cluster and everything that it left on the host, however it ended.
+//! Removes a local cluster and everything that it created on the host, even after a crash.
 
 use std::{
     fs,
@@ -12,49 +12,49 @@ use nix::{mount::umount, sys::signal::Signal};
 
 use super::{
     cgroup::{self, Cgroup},
-    link, lock, namesake, node_root,
+    faults, link, lock, name_conflict, node_root,
     paths::{DEFAULT_STATE, Paths},
-    provision, supervisor, trouble,
+    provision, supervisor,
 };
 use crate::kubeconfig;
 
 /// How long the supervisor may take to end by itself.
 const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What is left of a cluster.
+/// The result of `kontiki down`.
 #[derive(Debug)]
-pub enum Left {
+pub enum Outcome {
     /// There was no such cluster.
-    NoCluster,
-    /// Nothing.
-    Nothing,
-    /// Its data in this folder, as was asked for.
-    Data(PathBuf),
-    /// Its folder without its data, and why that could not be removed.
-    Folder(PathBuf, io::Error),
+    NotFound,
+    /// Everything was removed.
+    Removed,
+    /// The cluster was stopped, and its data kept in this directory as requested.
+    DataKept(PathBuf),
+    /// The data was removed, but removing this directory failed.
+    DirectoryKept(PathBuf, io::Error),
 }
 
 /// Stops a cluster and removes it; `keep_data` leaves its data for the next `up`.
-pub fn run(name: &str, keep_data: bool) -> Result<Left> {
+pub fn run(name: &str, keep_data: bool) -> Result<Outcome> {
     let paths = Paths::new(name)?;
     let left = remove(&paths, keep_data)?;
     remove_shared_directories(&paths);
     Ok(left)
 }
 
-fn remove(paths: &Paths, keep_data: bool) -> Result<Left> {
+fn remove(paths: &Paths, keep_data: bool) -> Result<Outcome> {
     let _lock = lock::take(paths)?;
-    namesake::check(paths)?;
+    name_conflict::check(paths)?;
     let exists = paths.parts().iter().any(|part| part.exists()) || !Cgroup::cluster(paths).processes()?.is_empty();
-    end_supervisor(paths, SUPERVISOR_DEADLINE)?;
+    stop_supervisor(paths, SUPERVISOR_DEADLINE)?;
     cgroup::remove_cluster(paths)?;
     link::remove(&paths.link())?;
     node_root::clean_host(paths);
     let context = provision::read_shape(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |shape| shape.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
     match (exists, keep_data) {
-        (false, _) => Ok(Left::NoCluster),
-        (true, true) => Ok(Left::Data(paths.root().to_path_buf())),
+        (false, _) => Ok(Outcome::NotFound),
+        (true, true) => Ok(Outcome::DataKept(paths.root().to_path_buf())),
         (true, false) => remove_data(paths),
     }
 }
@@ -74,10 +74,10 @@ fn remove_shared_directories(paths: &Paths) {
 }
 
 /// One that does not end when asked is killed: it would keep the ports, and without its file nobody would find it again.
-fn end_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
+fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         if let Some(pid) = supervisor::running(paths)? {
-            trouble::send(pid, signal).context("end the supervisor")?;
+            faults::send(pid, signal).context("stop the supervisor")?;
             supervisor::wait_until_gone(paths, deadline);
         }
     }
@@ -86,7 +86,7 @@ fn end_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
 
 /// Removes what is the cluster's, and its folder unless more lies there: the user says where clusters lie, and may have a
 /// folder of the same name.
-fn remove_data(paths: &Paths) -> Result<Left> {
+fn remove_data(paths: &Paths) -> Result<Outcome> {
     for part in paths.parts() {
         let removed = if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
         if let Err(error) = removed
@@ -96,8 +96,8 @@ fn remove_data(paths: &Paths) -> Result<Left> {
         }
     }
     Ok(match fs::remove_dir(paths.root()) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Left::Folder(paths.root().to_path_buf(), error),
-        _ => Left::Nothing,
+        Err(error) if error.kind() != ErrorKind::NotFound => Outcome::DirectoryKept(paths.root().to_path_buf(), error),
+        _ => Outcome::Removed,
     })
 }
 
@@ -126,19 +126,19 @@ mod tests {
         for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {
             fs::write(file, "x").unwrap();
         }
-        assert!(matches!(remove_data(&paths).unwrap(), Left::Folder(..)));
+        assert!(matches!(remove_data(&paths).unwrap(), Outcome::DirectoryKept(..)));
         assert!(mine.exists());
         assert_eq!(fs::read_dir(paths.root()).unwrap().count(), 1);
         fs::remove_file(mine).unwrap();
-        assert!(matches!(remove_data(&paths).unwrap(), Left::Nothing));
+        assert!(matches!(remove_data(&paths).unwrap(), Outcome::Removed));
         assert!(!paths.root().exists());
     }
 
     #[test]
     fn a_cluster_of_the_same_name_in_another_folder_is_not_ended() {
-        namesake::tests::with_namesakes(|_, other| {
+        name_conflict::tests::with_name_conflict(|_, other| {
             let refused = remove(other, false).unwrap_err().to_string();
-            assert!(refused.contains("runs from another folder"), "{refused}");
+            assert!(refused.contains("is running from another state directory"), "{refused}");
         });
     }
 
@@ -152,7 +152,7 @@ mod tests {
         deaf.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         fs::write(paths.supervisor_lock(), deaf.id().to_string()).unwrap();
         let _held = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockExclusiveNonblock).unwrap();
-        end_supervisor(&paths, Duration::ZERO).unwrap();
+        stop_supervisor(&paths, Duration::ZERO).unwrap();
         assert_eq!(deaf.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
     }
 }

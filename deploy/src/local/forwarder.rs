@@ -1,8 +1,8 @@
-//! Leads this machine into the cluster: the API's port to a server whose `/readyz` is 200, ports of Services to a node.
+//! Forwards host ports into the cluster: the API port to a server whose `/readyz` returns 200, and Service ports to a node.
 //!
-//! The listeners belong to the host's network namespace; connections into the cluster are made on one
-//! thread that has entered the link's. A socket stays in the namespace it was made in, so accepted
-//! connections are simply handed over: to that thread, and those of the API from there to the server's own process.
+//! The listeners are in the host's network namespace, while connections into the cluster are opened on one thread that has
+//! entered the link namespace. A socket stays in the namespace in which it was created, so accepted connections are passed
+//! to that thread as they are. API connections are passed on from there to the server's own process.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,11 +24,11 @@ use tokio_util::sync::CancellationToken;
 use super::{link, paths::Paths};
 use crate::{
     local::forwarder::{
-        datagrams::Door,
-        handover::InTheirHands,
+        datagrams::UdpListener,
+        handover::Handover,
         load_balancer::Range,
         probe::Probe,
-        services::{Entrance, Entrances, Protocol},
+        services::{ForwardedPort, ForwardedPorts, Protocol},
     },
     shape::{API_PORT, Node, Role, Shape},
 };
@@ -126,14 +126,14 @@ pub fn listen(shape: &Shape) -> Result<Listeners> {
 pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
-    let mapped = listeners.udp.into_iter().map(|(socket, node)| Door::to_node(socket, node, cancel.clone())).collect();
-    let (entrances_sender, entrances) = watch::channel(Entrances::default());
+    let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
+    let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
     let (path, shape, paths, stop) = (paths.link(), shape.clone(), paths.clone(), cancel.clone());
-    let (known, places) = (entrances.clone(), Arc::new(Places::of(&paths, &shape)));
+    let (known, places) = (entrances.clone(), Arc::new(Backends::of(&paths, &shape)));
     let link = tokio::task::spawn_blocking(move || {
         let result = link::inside(&path, async move |_| {
             let client = services::client(&paths, &shape)?;
-            let follow = services::follow(client, Range { api_port: shape.port }, entrances_sender, stop.clone());
+            let follow = services::watch_services(client, Range { api_port: shape.port }, entrances_sender, stop.clone());
             let follow = async {
                 follow.await;
                 anyhow::Ok(())
@@ -150,21 +150,21 @@ pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &Cancel
     let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
     tasks.extend([
         link,
-        tokio::spawn(listen_for_services(entrances, Inward { connections: sender, doors: doors_sender }, cancel.clone())),
+        tokio::spawn(listen_for_services(entrances, LinkChannels { connections: sender, doors: doors_sender }, cancel.clone())),
     ]);
     Forwarder { tasks }
 }
 
 /// The ways to the link's thread.
-struct Inward {
+struct LinkChannels {
     connections: mpsc::Sender<Accepted>,
-    doors: mpsc::Sender<Door>,
+    doors: mpsc::Sender<UdpListener>,
 }
 
-impl Inward {
+impl LinkChannels {
     /// Takes a port of a Service until `stop`.
-    fn open(&self, entrance: Entrance, stop: CancellationToken) -> std::io::Result<()> {
-        let Entrance { protocol, address, node_port } = entrance;
+    fn open(&self, entrance: ForwardedPort, stop: CancellationToken) -> std::io::Result<()> {
+        let ForwardedPort { protocol, address, node_port } = entrance;
         match protocol {
             Protocol::Tcp => {
                 let listener = listen_at(address)?;
@@ -172,17 +172,17 @@ impl Inward {
                 Ok(())
             }
             Protocol::Udp => {
-                let door = Door::open(address, node_port, stop)?;
-                self.doors.try_send(door).map_err(|_| std::io::Error::other("too many ports at once"))
+                let door = UdpListener::open(address, node_port, stop)?;
+                self.doors.try_send(door).map_err(|_| std::io::Error::other("too many UDP ports are being opened at once"))
             }
         }
     }
 }
 
 /// Keeps a listener for each port of a Service. One that another program has is left to it, and taken once it is free.
-async fn listen_for_services(mut entrances: watch::Receiver<Entrances>, inward: Inward, cancel: CancellationToken) {
-    let mut listening: BTreeMap<Entrance, CancellationToken> = BTreeMap::new();
-    let mut taken: BTreeSet<Entrance> = BTreeSet::new();
+async fn listen_for_services(mut entrances: watch::Receiver<ForwardedPorts>, inward: LinkChannels, cancel: CancellationToken) {
+    let mut listening: BTreeMap<ForwardedPort, CancellationToken> = BTreeMap::new();
+    let mut taken: BTreeSet<ForwardedPort> = BTreeSet::new();
     loop {
         let wanted = entrances.borrow_and_update().all.clone();
         listening.retain(|entrance, stop| {
@@ -205,7 +205,7 @@ async fn listen_for_services(mut entrances: watch::Receiver<Entrances>, inward: 
                 }
                 Err(error) => {
                     if taken.insert(entrance) {
-                        tracing::warn!(address = %entrance.address, %error, "cannot listen for a Service; trying again");
+                        tracing::warn!(address = %entrance.address, %error, "cannot listen on a Service port; retrying");
                     }
                 }
             }
@@ -228,7 +228,7 @@ async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Acce
         let stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!("accept a connection: {error}");
+                tracing::warn!("cannot accept a connection: {error}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -244,14 +244,14 @@ async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Acce
 struct Ready(Vec<Ipv4Addr>);
 
 /// Where connections lead.
-struct Places {
+struct Backends {
     /// Addresses of all nodes. Agents first: they are there for work, and any node leads to any service.
     nodes: Vec<Ipv4Addr>,
     /// Sockets in which servers take connections over, by the servers' addresses.
     handover: BTreeMap<Ipv4Addr, PathBuf>,
 }
 
-impl Places {
+impl Backends {
     fn of(paths: &Paths, shape: &Shape) -> Self {
         let mut nodes = shape.nodes();
         nodes.sort_by_key(|node| node.role == Role::Server);
@@ -271,12 +271,12 @@ impl Places {
 async fn connect_all(
     paths: &Paths,
     shape: &Shape,
-    places: &Arc<Places>,
+    places: &Arc<Backends>,
     mut receiver: mpsc::Receiver<Accepted>,
-    entrances: watch::Receiver<Entrances>,
+    entrances: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> Result<()> {
-    let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's authority")?;
+    let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let (ready_sender, ready) = watch::channel(Ready::default());
     let servers: Vec<Ipv4Addr> = shape.server_nodes().iter().map(|node| node.address).collect();
     let probes = probe_all(Probe::new(&authority)?, servers, ready_sender, cancel.clone());
@@ -305,7 +305,7 @@ async fn probe_all(probe: Probe, servers: Vec<Ipv4Addr>, ready: watch::Sender<Re
         ready.send_if_modified(|before| {
             let changed = before.0 != now;
             if changed {
-                tracing::info!(?now, "servers that are ready");
+                tracing::info!(servers = ?now, "ready servers changed");
                 before.0.clone_from(&now);
             }
             changed
@@ -317,20 +317,20 @@ async fn probe_all(probe: Probe, servers: Vec<Ipv4Addr>, ready: watch::Sender<Re
     }
 }
 
-async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<Places>, turn: usize) {
+async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<Backends>, turn: usize) {
     let Accepted { stream, target } = accepted;
     let candidates = match target {
-        Target::Api => return lead_to_server(stream, ready, &places, turn).await,
+        Target::Api => return forward_to_server(stream, ready, &places, turn).await,
         Target::Node(address) => vec![address],
         Target::NodePort(port) => places.at(port, turn),
     };
-    if let Some(far) = reach(candidates).await {
-        pass_on(stream, far).await;
+    if let Some(far) = connect_first(candidates).await {
+        proxy(stream, far).await;
     }
 }
 
 /// Gives a client of the API to a server that is ready, and takes it back when that is lost.
-async fn lead_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<Ready>, places: &Places, turn: usize) {
+async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<Ready>, places: &Backends, turn: usize) {
     let wait = ready.wait_for(|ready| !ready.0.is_empty());
     let mut servers = match tokio::time::timeout(READY_DEADLINE, wait).await {
         Ok(Ok(ready)) => ready.0.clone(),
@@ -340,9 +340,9 @@ async fn lead_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<
     servers.rotate_left(first);
     for server in &servers {
         let Some(socket) = places.handover.get(server) else { continue };
-        if let Ok(Ok(given)) = tokio::time::timeout(CONNECT_DEADLINE, InTheirHands::give(&client, socket)).await {
+        if let Ok(Ok(given)) = tokio::time::timeout(CONNECT_DEADLINE, Handover::send(&client, socket)).await {
             tokio::select! {
-                () = given.over() => {}
+                () = given.closed() => {}
                 () = lost(Some(IpAddr::from(*server)), ready) => {
                     // It may have ended a moment ago.
                     let _ = client.shutdown(Shutdown::Both);
@@ -352,17 +352,19 @@ async fn lead_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<
         }
     }
     // None takes connections over: they are reached as from another machine.
-    let Some(far) = reach(servers.into_iter().map(|server| SocketAddr::from((server, API_PORT))).collect()).await else { return };
+    let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, API_PORT))).collect()).await else {
+        return;
+    };
     let server = far.peer_addr().map(|address| address.ip());
     tokio::select! {
-        () = pass_on(client, far) => {}
+        () = proxy(client, far) => {}
         () = lost(server.ok(), ready) => {}
     }
 }
 
 /// A connection to the first of these that answers. A node without an endpoint of a Service whose `externalTrafficPolicy` is
 /// `Local` says nothing at all: the next one is asked before that is certain.
-async fn reach(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
+async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
     let tries = candidates.into_iter().zip(0_u32..).map(|(candidate, number)| async move {
         tokio::time::sleep(HEAD_START * number).await;
         tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(candidate)).await.ok()?.ok()
@@ -377,7 +379,7 @@ async fn reach(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
 }
 
 /// Copies what both sides say until they have ended.
-async fn pass_on(client: std::net::TcpStream, mut far: TcpStream) {
+async fn proxy(client: std::net::TcpStream, mut far: TcpStream) {
     let Ok(mut near) = TcpStream::from_std(client) else { return };
     // A connection that is slower than it could be still works.
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
@@ -413,20 +415,20 @@ mod tests {
             (listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap(), listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap());
         let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
         drop(closed);
-        assert_eq!(reach(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);
+        assert_eq!(connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);
         drop(open);
-        assert!(reach(candidates.to_vec()).await.is_none());
+        assert!(connect_first(candidates.to_vec()).await.is_none());
     }
 
     #[test]
     fn each_node_has_its_turn_to_be_the_first() {
-        let places = Places { nodes: SERVERS.to_vec(), handover: BTreeMap::new() };
+        let places = Backends { nodes: SERVERS.to_vec(), handover: BTreeMap::new() };
         let order = |turn| places.at(30080, turn).iter().map(SocketAddr::ip).collect::<Vec<_>>();
         let [first, second] = SERVERS.map(IpAddr::from);
         assert_eq!(order(0), [first, second]);
         assert_eq!(order(1), [second, first]);
         assert_eq!(order(2), [first, second]);
-        assert!(Places { nodes: vec![], ..places }.at(30080, 1).is_empty());
+        assert!(Backends { nodes: vec![], ..places }.at(30080, 1).is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,8 +1,7 @@
-//! The step between the supervisor and a node's init: a process that joins the node's cgroup and
-//! makes its namespaces while it still has one thread, then starts the init as their first process.
+//! The launcher between the supervisor and a node's init. While it is still single-threaded, it joins the node's cgroup and
+//! creates the node's namespaces. It then starts the init as their first process.
 //!
-//! It stays as the init's parent and ends with the init's exit code, so that the supervisor waits
-//! for a child of its own.
+//! It remains the init's parent and exits with the init's exit code, so that the supervisor can wait for a direct child.
 
 use std::{
     os::unix::process::ExitStatusExt,
@@ -28,7 +27,7 @@ pub(super) fn this_program() -> PathBuf {
 /// Runs a node until its init ends. Must be called before any thread is started. `open_files` is the soft limit that the node's
 /// processes begin with, where it is another than this one's.
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
-    open_files.map_or(Ok(()), open_files::lower).context("set the node's limit of open files")?;
+    open_files.map_or(Ok(()), open_files::lower).context("set the node's open file limit")?;
     let paths = Paths::new(cluster)?;
     let mut cgroup_root = Cgroup::node(&paths, node).path();
     if Hierarchies::mounted()?.unified().is_some() {
@@ -45,7 +44,7 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
             | CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWPID,
     )
-    .context("make the node's namespaces (needs root)")?;
+    .context("create the node's namespaces (needs root)")?;
     let mut init = Command::new(this_program())
         .args(["node-init", "--cluster", cluster, "--node", node, "--cgroup-root"])
         .arg(cgroup_root)
@@ -53,7 +52,7 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
         .context("start the node's init")?;
     if let Err(error) = write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC) {
         // Nobody would find it, and the next try would end its containers.
-        init.kill().and_then(|()| init.wait()).context("end the node's init")?;
+        init.kill().and_then(|()| init.wait()).context("kill the node's init")?;
         return Err(error);
     }
     let status = init.wait().context("wait for the node's init")?;

@@ -5,8 +5,9 @@ use std::{fs, io::ErrorKind};
 use anyhow::{Context, Result};
 
 use super::{
+    faults,
     paths::{Paths, state_root},
-    provision, trouble,
+    provision,
 };
 use crate::shape::Shape;
 
@@ -34,7 +35,7 @@ pub fn clusters() -> Result<Vec<Entry>> {
 
 fn entry(paths: &Paths) -> Entry {
     let state = provision::read_shape(paths).map(|shape| {
-        let running = shape.nodes().iter().filter(|node| trouble::running(paths, node).is_some()).count();
+        let running = shape.nodes().iter().filter(|node| faults::running(paths, node).is_some()).count();
         (shape, running)
     });
     Entry { name: paths.name().to_owned(), state }

@@ -1,4 +1,4 @@
-//! One `kontiki up` or `kontiki down` of a cluster at a time: both write and remove the same files.
+//! A per-cluster lock that serializes `kontiki up` and `kontiki down`, which write and remove the same files.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -32,7 +32,7 @@ pub fn take(paths: &Paths) -> Result<Lock> {
 
 fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
     let path = paths.lock();
-    let folder = path.parent().context("a lock lies in a folder")?;
+    let folder = path.parent().context("the lock file has no parent directory")?;
     let end = Instant::now() + deadline;
     loop {
         create_directory(folder)?;
@@ -49,7 +49,7 @@ fn take_within(paths: &Paths, deadline: Duration) -> Result<Lock> {
             return Ok(Lock { path, _file: file });
         }
         if Instant::now() > end {
-            bail!("another `kontiki up` or `kontiki down` of this cluster does not end; it holds {}", path.display());
+            bail!("timed out waiting for another `kontiki up` or `kontiki down` of this cluster, which holds {}", path.display());
         }
         std::thread::sleep(POLL);
     }

@@ -1,7 +1,7 @@
-//! PID 1 of a node: prepares the machine in small, starts the node's processes, reaps, restarts.
+//! PID 1 of a node: sets up its network and file system, then starts, reaps and restarts its processes.
 //!
-//! Killing it is a power cut: the kernel kills every process of its PID namespace, containers
-//! included, and the node's mounts and interfaces vanish with the last of them.
+//! Killing it simulates a power cut: the kernel kills every process in its PID namespace, including containers, and the node's
+//! mounts and interfaces are removed when the last one exits.
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ use nix::{
 
 use super::{
     crash_loop::{self, Backoff},
-    egress, grace, link, node_root,
+    egress, grace_period, link, node_root,
     paths::Paths,
     provision,
 };
@@ -66,7 +66,7 @@ struct Machine {
 }
 
 /// One process that belongs to the node.
-struct Part {
+struct NodeProcess {
     name: &'static str,
     child: Option<Child>,
     started: Instant,
@@ -132,7 +132,7 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
     let Machine { paths, node, .. } = machine;
     let names = node.role.processes();
     let now = Instant::now();
-    let new = |name: &&'static str| Part {
+    let new = |name: &&'static str| NodeProcess {
         name,
         child: None,
         started: now,
@@ -140,7 +140,7 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
         backoff: Backoff::default(),
         start_at: Some(now),
     };
-    let mut parts: Vec<Part> = names.iter().map(new).collect();
+    let mut parts: Vec<NodeProcess> = names.iter().map(new).collect();
     let mut stage = Stage::Up;
     loop {
         let now = Instant::now();
@@ -162,23 +162,23 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
         wait(signals, &parts, stage)?;
         while let Some(signal) = signals.read_signal().context("read a signal")? {
             if signal.ssi_signo != Signal::SIGCHLD as u32 && stage == Stage::Up {
-                let agent: Vec<&Part> = parts.iter().filter(|part| part.name == AGENT).collect();
+                let agent: Vec<&NodeProcess> = parts.iter().filter(|part| part.name == AGENT).collect();
                 signal_all(agent, Signal::SIGPWR);
-                stage = Stage::Pods(Instant::now() + grace::shutdown_grace(paths, &node.name));
+                stage = Stage::Pods(Instant::now() + grace_period::shutdown_grace(paths, &node.name));
             }
         }
         reap(&mut parts, machine)?;
     }
 }
 
-fn signal_all<'a>(parts: impl IntoIterator<Item = &'a Part>, signal: Signal) {
+fn signal_all<'a>(parts: impl IntoIterator<Item = &'a NodeProcess>, signal: Signal) {
     for child in parts.into_iter().filter_map(|part| part.child.as_ref()) {
         // It may have ended already.
         let _ = kill(pid_of(child), signal);
     }
 }
 
-fn wait(signals: &SignalFd, parts: &[Part], stage: Stage) -> Result<()> {
+fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
     // A node that goes down starts nothing.
     let starts = parts.iter().filter_map(|part| part.start_at.filter(|_| stage == Stage::Up));
     let next = starts.chain(stage.deadline()).min();
@@ -193,7 +193,7 @@ fn wait(signals: &SignalFd, parts: &[Part], stage: Stage) -> Result<()> {
 }
 
 /// Starts a process, or tries again later: the end of this one would be that of every container.
-fn start(part: &mut Part, machine: &Machine, now: Instant) {
+fn start(part: &mut NodeProcess, machine: &Machine, now: Instant) {
     part.started = now;
     part.log_start = crash_loop::log_end(&machine.paths.node_log(&machine.node.name, part.name));
     match spawn(part.name, machine) {
@@ -202,7 +202,7 @@ fn start(part: &mut Part, machine: &Machine, now: Instant) {
             part.start_at = None;
         }
         Err(error) => {
-            eprintln!("{} cannot be started: {error:#}", part.name);
+            eprintln!("cannot start {}: {error:#}", part.name);
             schedule_restart(part, machine, Some(format!("{error:#}")));
         }
     }
@@ -211,7 +211,7 @@ fn start(part: &mut Part, machine: &Machine, now: Instant) {
 fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     let Machine { paths, shape, node, cgroup_root } = machine;
     let log = open_log(&paths.node_log(&node.name, name))?;
-    let errors = log.try_clone().context("share the log")?;
+    let errors = log.try_clone().context("duplicate the log's file descriptor")?;
     let mut command = Command::new(PROGRAM);
     egress::configure_process(shape, name, &mut command);
     command
@@ -230,7 +230,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
 }
 
 /// Reaps the processes that have exited: the node's own, and orphans that the kernel gave to PID 1.
-fn reap(parts: &mut [Part], machine: &Machine) -> Result<()> {
+fn reap(parts: &mut [NodeProcess], machine: &Machine) -> Result<()> {
     loop {
         let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(()),
@@ -244,7 +244,7 @@ fn reap(parts: &mut [Part], machine: &Machine) -> Result<()> {
             _ => continue,
         };
         if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
-            eprintln!("{} ended: {ended:?}", part.name);
+            eprintln!("{} exited: {ended:?}", part.name);
             let log = machine.paths.node_log(&machine.node.name, part.name);
             let error = crash_loop::is_failure(status).then(|| crash_loop::logged_error(&log, part.log_start, status));
             schedule_restart(part, machine, error);
@@ -253,7 +253,7 @@ fn reap(parts: &mut [Part], machine: &Machine) -> Result<()> {
 }
 
 /// `error` is why the process failed, if it did.
-fn schedule_restart(part: &mut Part, machine: &Machine, error: Option<String>) {
+fn schedule_restart(part: &mut NodeProcess, machine: &Machine, error: Option<String>) {
     part.child = None;
     part.start_at = Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));
     if let Some(error) = error.filter(|_| part.backoff.is_crash_loop())

@@ -1,4 +1,4 @@
-//! Where a local cluster keeps what.
+//! The paths of a local cluster's files, link namespace and cgroups.
 
 use std::{
     ffi::OsString,

@@ -1,4 +1,4 @@
-//! Writes a cluster's shape, keys and settings; finds and keeps what is already there.
+//! Writes a cluster's shape, keys and settings to its directory, reusing those that already exist.
 
 pub mod inputs;
 mod registries;
@@ -31,7 +31,7 @@ pub fn read_shape(paths: &Paths) -> Result<Shape> {
         }
         text => text.with_context(|| format!("read {}", path.display()))?,
     };
-    serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
+    serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
 }
 
 /// Writes everything that the nodes of `shape` need, and returns the administrator's certificate and the CA's. Without
@@ -95,14 +95,14 @@ fn service_account_files(folder: &Path) -> Result<(String, String)> {
     Ok((read(&private)?, read(&public)?))
 }
 
-/// Name of the file that says how objects lie in the store.
+/// Name of the file that configures encryption at rest.
 const ENCRYPTION: &str = "encryption.yaml";
 
 /// What the file begins with.
 const ENCRYPTION_HEAD: &str = "\
-# How objects lie in the store. To change the key: add a new one as the second and run `kontiki up`; a minute later every server
-# knows it: make it the first and run `kontiki up` again. After another minute write every Secret anew
-# (kubectl get secrets -A -o json | kubectl replace -f -) and remove the old one.
+# Encryption at rest. To rotate the key, add a new key in second place and run `kontiki up`. After a minute every server has
+# loaded it: move it to first place and run `kontiki up` again. After another minute, rewrite every Secret
+# (kubectl get secrets -A -o json | kubectl replace -f -) and remove the old key.
 ";
 
 /// The key that Secrets are encrypted with, the same on every server. What was stored before there was one is read as it is.
@@ -150,7 +150,7 @@ fn provision_node(
     write_atomically(&folder.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
     write_yaml(&folder.join("agent.yaml"), &agent_settings(paths, shape, node))?;
     let (kubelet_config, manifests) = (paths.kubelet_config(&node.name), folder.join("manifests"));
-    fs::create_dir_all(&manifests).with_context(|| format!("make {}", manifests.display()))?;
+    fs::create_dir_all(&manifests).with_context(|| format!("create {}", manifests.display()))?;
     if !kubelet_config.exists() {
         let settings = kubelet::render(&shape.extras(&node.name).kubelet, &manifests)?;
         write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;

@@ -1,4 +1,4 @@
-//! Looks at a local cluster: its processes, its API servers, and what those tell.
+//! Collects the state of a local cluster: its processes, the readiness of its API servers, and its Nodes and Pods.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,11 +8,12 @@ use kontiki_client::{Client, ListParams};
 use serde::Deserialize;
 
 use super::{
-    diagnosis::{NodeState, Observed, PodTrouble, Process, Seen, Told},
+    diagnosis::{ApiState, NodeState, Observed, ObservedNode, PodProblem, Process},
+    faults,
     forwarder::{probe::Probe, services},
     link,
     paths::Paths,
-    provision, supervisor, trouble,
+    provision, supervisor,
 };
 use crate::shape::{API_PORT, Node, Role};
 
@@ -27,13 +28,13 @@ pub fn observe(cluster: &str) -> Result<Observed> {
     let shape = provision::read_shape(&paths)?;
     let supervised = supervisor::running(&paths)?.is_some();
     let processes: Vec<(Node, Process)> = shape.nodes().into_iter().map(|node| (node.clone(), process(&paths, &node))).collect();
-    let alone = |(node, process)| Seen { node, process, api_ready: false };
+    let alone = |(node, process)| ObservedNode { node, process, api_ready: false };
     if !link::is_pinned(&paths.link()) {
         return Ok(Observed {
             name: cluster.to_owned(),
             supervised,
             nodes: processes.into_iter().map(alone).collect(),
-            told: None,
+            api: None,
         });
     }
     let ca_file = paths.pki().join("ca.crt");
@@ -44,26 +45,26 @@ pub fn observe(cluster: &str) -> Result<Observed> {
         let asks = processes.into_iter().map(async |(node, process)| {
             let asked = node.role == Role::Server && process == Process::Running;
             let api_ready = asked && probe.is_ready(SocketAddr::from((node.address, API_PORT))).await;
-            Seen { node, process, api_ready }
+            ObservedNode { node, process, api_ready }
         });
-        let nodes: Vec<Seen> = futures::future::join_all(asks).await;
+        let nodes: Vec<ObservedNode> = futures::future::join_all(asks).await;
         // One that stands still would be waited for.
         let ready = nodes.iter().filter(|seen| seen.api_ready).map(|seen| seen.node.api_server()).collect::<Vec<_>>();
-        let told = if ready.is_empty() {
+        let api = if ready.is_empty() {
             None
         } else {
             let client = services::client_of(&paths, ready)?;
-            tokio::time::timeout(DEADLINE, ask(&client)).await.ok().and_then(Result::ok)
+            tokio::time::timeout(DEADLINE, query_api(&client)).await.ok().and_then(Result::ok)
         };
-        Ok(Observed { name, supervised, nodes, told })
+        Ok(Observed { name, supervised, nodes, api })
     })
 }
 
 fn process(paths: &Paths, node: &Node) -> Process {
-    match trouble::running(paths, node) {
-        _ if trouble::is_stopped(paths, node) => Process::Stopped,
+    match faults::running(paths, node) {
+        _ if faults::is_stopped(paths, node) => Process::Stopped,
         None => Process::Down,
-        Some(init) if trouble::stands_still(init) => Process::Paused,
+        Some(init) if faults::is_paused(init) => Process::Paused,
         Some(_) => Process::Running,
     }
 }
@@ -136,20 +137,20 @@ struct Waiting {
     message: String,
 }
 
-async fn ask(client: &Client) -> Result<Told, kontiki_client::Error> {
+async fn query_api(client: &Client) -> Result<ApiState, kontiki_client::Error> {
     let parameters = ListParams::default();
     let nodes = client.list::<Object>(NODES, "", &parameters).await?;
     let pods = client.list::<Object>(PODS, "", &parameters).await?;
     let running = pods.items.iter().filter(|pod| pod.status.phase == "Running").count();
     let unready = pods.items.iter().filter(|pod| is_unready(&pod.status)).count();
     let trouble = |pod: &Object| {
-        trouble_of(pod).map(|reason| PodTrouble { name: format!("{}/{}", pod.metadata.namespace, pod.metadata.name), reason })
+        pod_problem(pod).map(|reason| PodProblem { name: format!("{}/{}", pod.metadata.namespace, pod.metadata.name), reason })
     };
-    Ok(Told {
+    Ok(ApiState {
         nodes: nodes.items.iter().map(node_state).collect(),
         running,
         unready,
-        troubles: pods.items.iter().filter_map(trouble).collect(),
+        problems: pods.items.iter().filter_map(trouble).collect(),
     })
 }
 
@@ -179,7 +180,7 @@ const ENDED_WITH_ITS_NODE: &str = "Terminated";
 
 /// Why a pod is not well, if it is not. One that is only being started is, and so is one that ended with its node when a
 /// controller has put another in its place: it stays to be read until the garbage collector takes it.
-fn trouble_of(pod: &Object) -> Option<String> {
+fn pod_problem(pod: &Object) -> Option<String> {
     let status = &pod.status;
     let say = |reason: &str, message: &str| if message.is_empty() { reason.to_owned() } else { format!("{reason}: {message}") };
     if status.phase == "Failed" {
@@ -204,14 +205,14 @@ mod tests {
     use super::*;
 
     fn trouble(status: serde_json::Value) -> Option<String> {
-        trouble_of(&serde_json::from_value(json!({ "status": status })).unwrap())
+        pod_problem(&serde_json::from_value(json!({ "status": status })).unwrap())
     }
 
     #[test]
     fn a_pod_that_ended_with_its_node_is_replaced_by_its_controller() {
         let ended = |owners: serde_json::Value, reason: &str| {
             let pod = json!({ "metadata": { "ownerReferences": owners }, "status": { "phase": "Failed", "reason": reason } });
-            trouble_of(&serde_json::from_value(pod).unwrap())
+            pod_problem(&serde_json::from_value(pod).unwrap())
         };
         let owned = json!([{ "kind": "ReplicaSet", "name": "web", "controller": true }]);
         assert_eq!(ended(owned.clone(), "Terminated"), None);

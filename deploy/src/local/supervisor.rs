@@ -1,7 +1,7 @@
-//! The one process of a local cluster that lives outside its nodes: makes the link, starts and
-//! restarts the nodes, and leads 127.0.0.1 to them.
+//! The only process of a local cluster that runs outside its nodes. It creates the link namespace, starts and restarts the
+//! nodes, and forwards ports of 127.0.0.1 to them.
 //!
-//! Nodes outlive it: one that is started after another was killed finds them running and goes on watching over them.
+//! Nodes outlive it: if it is killed, the next supervisor adopts the running nodes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -24,11 +24,11 @@ use tokio_util::sync::CancellationToken;
 use super::{
     cgroup::{self, Cgroup},
     crash_loop::{self, Backoff},
-    egress, forwarder,
+    egress, faults, forwarder,
     launch::this_program,
     link,
     paths::{Paths, STATE, state_root},
-    preflight, provision, systemd, trouble,
+    preflight, provision, systemd,
 };
 use crate::{
     files::{create_directory, open_log},
@@ -38,7 +38,7 @@ use crate::{
 /// How often a file or a process that another process changes is looked at.
 const POLL: Duration = Duration::from_millis(10);
 /// How often a node that is nobody's child, or was stopped, is looked at.
-const LOOK: Duration = Duration::from_millis(200);
+const NODE_POLL: Duration = Duration::from_millis(200);
 
 /// Milliseconds that a supervisor may take until it serves.
 const START_DEADLINE: u16 = 30_000;
@@ -66,25 +66,25 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
         .stderr(log)
         .spawn()
         .with_context(|| format!("start the supervisor with {}", program.display()))?;
-    let output = child.stdout.take().context("the supervisor has no output")?;
+    let output = child.stdout.take().context("the supervisor's standard output is not piped")?;
     let heard = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], PollTimeout::from(START_DEADLINE));
     let mut said = String::new();
     if heard.context("wait for the supervisor")? > 0 {
-        BufReader::new(output).read_line(&mut said).context("listen to the supervisor")?;
+        BufReader::new(output).read_line(&mut said).context("read the supervisor's output")?;
     }
     if said.trim() == READY {
         return Ok(());
     }
     // It may have ended by itself.
     let _ = child.kill();
-    let status = child.wait().context("wait for the supervisor's end")?;
+    let status = child.wait().context("wait for the supervisor to exit")?;
     bail!(crash_loop::logged_error(&log_path, log_start, status))
 }
 
 /// Tells who started this process, who may be gone, that it serves. What is printed later goes to the log.
 fn announce() -> Result<()> {
     let _ = writeln!(std::io::stdout(), "{READY}");
-    dup2_stdout(std::io::stderr()).context("lead the output to the log")
+    dup2_stdout(std::io::stderr()).context("redirect standard output to the log")
 }
 
 /// Process identifier of a cluster's supervisor, if one runs.
@@ -114,7 +114,7 @@ fn take_lock(paths: &Paths) -> Result<Flock<File>> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
     let file = file.with_context(|| format!("open {}", path.display()))?;
     let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
-        bail!("another supervisor of this cluster runs");
+        bail!("another supervisor of this cluster is running");
     };
     let written = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
     written.with_context(|| format!("write {}", path.display()))?;
@@ -136,7 +136,7 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     // A port that is taken is the usual obstacle: it is found before anything is made.
     let listeners = forwarder::listen(&shape)?;
     let (link, ip_family) = (paths.link(), shape.ip_family);
-    tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("prepare the link")??;
+    tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
     let forwarder = forwarder::start(listeners, &paths, &shape, &cancel);
     let egress = egress::start(&paths, &shape, &cancel).await?;
     announce()?;
@@ -152,17 +152,17 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
         link::remove(&paths.link())
     })
     .await
-    .context("remove the link")?
+    .context("remove the link namespace")?
 }
 
 /// Starts a node again and again until `cancel`.
 async fn run_node(paths: Paths, cluster: String, node: Node, cancel: CancellationToken) {
-    watch_over_what_runs(&paths, &node, &cancel).await;
+    adopt_running_node(&paths, &node, &cancel).await;
     let mut backoff = Backoff::default();
     while !cancel.is_cancelled() {
-        if trouble::is_stopped(&paths, &node) {
+        if faults::is_stopped(&paths, &node) {
             backoff = Backoff::default();
-            cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+            cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
             continue;
         }
         let started = Instant::now();
@@ -181,20 +181,20 @@ async fn run_node(paths: Paths, cluster: String, node: Node, cancel: Cancellatio
 }
 
 /// Waits for the end of a node that a supervisor before this one has started, if it runs.
-async fn watch_over_what_runs(paths: &Paths, node: &Node, cancel: &CancellationToken) {
+async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationToken) {
     let mut is_found = false;
-    while !cancel.is_cancelled() && trouble::running(paths, node).is_some() {
+    while !cancel.is_cancelled() && faults::running(paths, node).is_some() {
         if !is_found {
-            tracing::info!(node = %node.name, "node found running");
+            tracing::info!(node = %node.name, "adopted a running node");
             is_found = true;
         }
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(NODE_POLL) => {}
         }
     }
     if is_found && !cancel.is_cancelled() {
-        tracing::warn!(node = %node.name, "node ended; it is started again");
+        tracing::warn!(node = %node.name, "node exited; restarting it");
     }
 }
 
@@ -211,7 +211,7 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
         .args(["node-launch", "--cluster", cluster, "--node", &node.name])
         .args(open_files)
         .stdin(Stdio::null())
-        .stdout(log.try_clone().context("share the node's log")?)
+        .stdout(log.try_clone().context("duplicate the log's file descriptor")?)
         .stderr(log)
         .spawn()
         .context("start the node")?;
@@ -222,7 +222,7 @@ async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &Cance
             if crash_loop::is_failure(status) {
                 bail!(crash_loop::logged_error(&log_path, log_start, status));
             }
-            tracing::warn!(node = %node.name, %status, "node ended; it is started again");
+            tracing::warn!(node = %node.name, %status, "node exited; restarting it");
             Ok(())
         }
         () = cancel.cancelled() => stop_node(paths, node, &mut child).await,

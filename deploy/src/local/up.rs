@@ -1,4 +1,4 @@
-//! Brings a local cluster up, and waits until it can be used.
+//! Starts a local cluster and waits until it is ready for use.
 
 use std::{
     fs,
@@ -13,12 +13,12 @@ use kontiki_client::ListParams;
 use serde::Deserialize;
 
 use super::{
-    addons, crash_loop, down, egress,
+    addons, crash_loop, down, egress, faults,
     forwarder::{probe::Probe, services},
-    link, lock, namesake, node_root,
+    link, lock, name_conflict, node_root,
     paths::Paths,
     provision::{self, RegistrySources},
-    supervisor, trouble, upgrade,
+    supervisor, upgrade,
 };
 use crate::{
     kubeconfig::{self, Access},
@@ -78,7 +78,7 @@ fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result
     progress.set_message("nodes Ready");
     wait_nodes(paths, shape, &progress)?;
     let replaced = upgrade::replace_other_nodes(paths, shape, |node| {
-        progress.set_message(format!("{} gets this version", node.name));
+        progress.set_message(format!("upgrading {}", node.name));
         wait_ready(paths, shape, authority, &progress)?;
         wait_nodes(paths, shape, &progress)
     })?;
@@ -88,7 +88,7 @@ fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result
         format!("{} nodes Ready after {:.1} s", shape.nodes().len(), began.elapsed().as_secs_f32()),
     ];
     if replaced > 0 {
-        summary.push(format!("{replaced} nodes ran another version and were started again with this one"));
+        summary.push(format!("{replaced} nodes ran another version and were restarted with this one"));
     }
     Ok(summary)
 }
@@ -96,15 +96,15 @@ fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result
 /// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
 fn start(paths: &Paths, shape: &Shape, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
     let lock = lock::take(paths)?;
-    namesake::check(paths)?;
+    name_conflict::check(paths)?;
     let is_new = !paths.shape().exists();
     let keys = provision::provision(paths, shape, registries, &lock)?;
     super::images::share_layers(paths, shape)?;
     for node in shape.nodes() {
-        trouble::start(paths, &node)?;
+        faults::start(paths, &node)?;
     }
     crash_loop::clear(paths, shape)?;
-    upgrade::end_other_supervisor(paths)?;
+    upgrade::kill_other_supervisor(paths)?;
     if supervisor::running(paths)?.is_none()
         && let Err(error) = supervisor::start(paths, &shape.name)
     {
@@ -122,7 +122,7 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
     // The file is there a moment before the namespace is bound to it.
     while !link::is_pinned(&paths.link()) {
         if Instant::now() > end {
-            bail!("the supervisor does not start; see {}", paths.supervisor_log().display());
+            bail!("the supervisor did not start; see {}", paths.supervisor_log().display());
         }
         std::thread::sleep(POLL);
     }
@@ -135,7 +135,7 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
     })?;
     if ready < count {
         let nodes = paths.nodes();
-        bail!("{ready} of {count} servers were ready after {DEADLINE:?}; their logs lie below {}", nodes.display());
+        bail!("{ready} of {count} servers were ready after {DEADLINE:?}; see their logs in {}", nodes.display());
     }
     Ok(())
 }
@@ -220,7 +220,7 @@ fn wait_nodes(paths: &Paths, shape: &Shape, progress: &ProgressBar) -> Result<()
     })?;
     if ready < count {
         let nodes = paths.nodes();
-        bail!("{ready} of {count} nodes were Ready after {DEADLINE:?}; their logs lie below {}", nodes.display());
+        bail!("{ready} of {count} nodes were Ready after {DEADLINE:?}; see their logs in {}", nodes.display());
     }
     Ok(())
 }
@@ -232,10 +232,10 @@ mod tests {
 
     #[test]
     fn nothing_is_made_under_a_name_that_another_folder_runs() {
-        namesake::tests::with_namesakes(|_, other| {
+        name_conflict::tests::with_name_conflict(|_, other| {
             let shape = Shape::new(other.name(), 1, 0, 1);
             let refused = start(other, &shape, None).map(drop).unwrap_err().to_string();
-            assert!(refused.contains("runs from another folder"), "{refused}");
+            assert!(refused.contains("is running from another state directory"), "{refused}");
             assert!(!other.root().exists());
         });
     }

@@ -1,8 +1,7 @@
-//! Puts this program in the place of another build of it that runs a cluster.
+//! Rolling upgrade of a running cluster from another build to this binary, keeping its data.
 //!
-//! In: a cluster that is there. Out: the same, with its data, in processes of this program: the supervisor at once, then one node
-//! after the other, servers first. A node ends in order and is started again, as a machine whose system is brought up to date.
-//! Invariant: no node is stopped before all others are ready again.
+//! The supervisor is replaced first, then one node at a time, servers before agents. Each node shuts down gracefully and
+//! restarts, as for an operating system update. Invariant: a node is stopped only when all others are ready again.
 
 use std::{
     fs::File,
@@ -15,16 +14,16 @@ use std::{
 use anyhow::Result;
 use nix::sys::signal::Signal;
 
-use super::{lock, paths::Paths, supervisor, trouble};
+use super::{faults, lock, paths::Paths, supervisor};
 use crate::shape::{Node, Shape};
 
 /// How long a supervisor that was killed may still be there.
 const GONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Ends a supervisor of another build. Its nodes run on, for it is killed: asked to end, it would take them along.
-pub(super) fn end_other_supervisor(paths: &Paths) -> Result<()> {
+pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     if let Some(pid) = supervisor::running(paths)?.filter(|pid| !runs_this_program(*pid)) {
-        trouble::send(pid, Signal::SIGKILL)?;
+        faults::send(pid, Signal::SIGKILL)?;
         supervisor::wait_until_gone(paths, GONE_WITHIN);
     }
     Ok(())
@@ -36,9 +35,9 @@ pub(super) fn replace_other_nodes(paths: &Paths, shape: &Shape, mut wait: impl F
     for node in shape.nodes() {
         // Another `up` may be at it, too.
         let _lock = lock::take(paths)?;
-        if trouble::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {
-            trouble::stop(paths, &node)?;
-            trouble::start(paths, &node)?;
+        if faults::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {
+            faults::stop(paths, &node)?;
+            faults::start(paths, &node)?;
             wait(&node)?;
             replaced += 1;
         }

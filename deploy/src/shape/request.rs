@@ -1,4 +1,4 @@
-//! What the user gave `kontiki up`, completed from an existing cluster or from the defaults. Pure.
+//! The options given to `kontiki up`, completed from an existing cluster or from the defaults. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Asks a cluster without a pause and notes each answer: one object is created each period, whether or not the ones before it
-//! were answered, and each address is asked in the same way. Nothing is tried twice.
+//! Open-loop load for a chaos run. Each period it creates one object and probes each URL, whether or not earlier requests have
+//! completed, and records the results. No request is retried.
 
 use std::{
     sync::Arc,
@@ -33,7 +33,7 @@ pub struct Write {
 
 /// Requests to one address.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct ProbeResults {
     /// Which.
     pub address: String,
     /// How many came to an end.
@@ -48,7 +48,7 @@ pub struct Record {
     /// What was acknowledged, in the order of the acknowledgements.
     pub writes: Vec<Write>,
     /// What was asked besides.
-    pub asked: Vec<Asked>,
+    pub probes: Vec<ProbeResults>,
 }
 
 /// Requests that go on until this is dropped.
@@ -62,12 +62,12 @@ impl Load {
     /// Creates ConfigMaps in `namespace`, and asks each of `addresses` (see [`check_address`]).
     #[must_use]
     pub fn start(runtime: &Handle, client: Client, namespace: &str, addresses: &[Uri]) -> Self {
-        let asked = |uri: &Uri| Asked { address: uri.to_string(), requests: 0, failures: Vec::new() };
-        let record = Record { writes: Vec::new(), asked: addresses.iter().map(asked).collect() };
+        let asked = |uri: &Uri| ProbeResults { address: uri.to_string(), requests: 0, failures: Vec::new() };
+        let record = Record { writes: Vec::new(), probes: addresses.iter().map(asked).collect() };
         let (began, record) = (Instant::now(), Arc::new(Mutex::new(record)));
         let mut tasks = vec![runtime.spawn(write_each_period(client, namespace.to_owned(), began, Arc::clone(&record)))];
         for (number, uri) in addresses.iter().enumerate() {
-            tasks.push(runtime.spawn(ask_each_period(uri.clone(), number, began, Arc::clone(&record))));
+            tasks.push(runtime.spawn(probe_each_period(uri.clone(), number, began, Arc::clone(&record))));
         }
         Self { began, record, tasks }
     }
@@ -116,7 +116,7 @@ async fn write_each_period(client: Client, namespace: String, began: Instant, re
     }
 }
 
-async fn ask_each_period(uri: Uri, address: usize, began: Instant, record: Arc<Mutex<Record>>) {
+async fn probe_each_period(uri: Uri, address: usize, began: Instant, record: Arc<Mutex<Record>>) {
     let mut period = tokio::time::interval(PERIOD);
     let mut under_way = tokio::task::JoinSet::new();
     loop {
@@ -124,14 +124,14 @@ async fn ask_each_period(uri: Uri, address: usize, began: Instant, record: Arc<M
         while under_way.try_join_next().is_some() {}
         let (uri, record) = (uri.clone(), Arc::clone(&record));
         under_way.spawn(async move {
-            let answer = tokio::time::timeout(DEADLINE, ask(&uri)).await;
+            let answer = tokio::time::timeout(DEADLINE, probe(&uri)).await;
             let failure = match answer {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(format!("{error:#}")),
-                Err(_) => Some(format!("no answer within {DEADLINE:?}")),
+                Err(_) => Some(format!("no response within {DEADLINE:?}")),
             };
             let mut record = record.lock();
-            let asked = &mut record.asked[address];
+            let asked = &mut record.probes[address];
             asked.requests += 1;
             asked.failures.extend(failure.map(|why| (began.elapsed(), why)));
         });
@@ -140,23 +140,23 @@ async fn ask_each_period(uri: Uri, address: usize, began: Instant, record: Arc<M
 
 /// Whether an address can be asked: plain HTTP and a host.
 pub fn check_address(text: &str) -> Result<Uri> {
-    let uri: Uri = text.parse().with_context(|| format!("{text:?} is no URL"))?;
-    ensure!(uri.scheme_str() == Some("http") && uri.host().is_some(), "{text:?} is no http:// URL with a host");
+    let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
+    ensure!(uri.scheme_str() == Some("http") && uri.host().is_some(), "{text:?} is not an http:// URL with a host");
     Ok(uri)
 }
 
 /// One request on a connection of its own; an answer that blames the server is a failure.
-async fn ask(uri: &Uri) -> Result<()> {
+async fn probe(uri: &Uri) -> Result<()> {
     let host = uri.host().context("no host")?;
     let stream = TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80))).await.context("connect")?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("begin HTTP")?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
     let connection = tokio::spawn(connection);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let authority = uri.authority().map_or(host, |authority| authority.as_str());
     let request = hyper::Request::get(path).header(http::header::HOST, authority).body(Empty::<Bytes>::new())?;
     let response = sender.send_request(request).await;
     connection.abort();
-    let status = response.context("no answer")?.status();
+    let status = response.context("no response")?.status();
     if status.is_server_error() { bail!("{status}") } else { Ok(()) }
 }
 
@@ -186,7 +186,7 @@ mod tests {
                 stream.write_all(text.as_bytes()).await.unwrap();
                 stream
             };
-            let (answered, _stream) = tokio::join!(ask(&uri), server);
+            let (answered, _stream) = tokio::join!(probe(&uri), server);
             assert_eq!(answered.is_ok(), is_fine, "{answer}");
         }
     }

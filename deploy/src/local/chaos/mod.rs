@@ -1,11 +1,11 @@
-//! Trouble by plan for a local cluster, while it is asked without a pause: for people who want to see how it, and their own
-//! software on it, take what happens to machines.
+//! Fault-injection scenarios for a local cluster under continuous load. They show users how the cluster, and their own
+//! workloads on it, tolerate machine failures.
 //!
-//! In: a [`scenario`] and a seed. Out: a timeline for a person, and whether everything that was acknowledged is there.
-//! [`scenario`] (pure) says what goes wrong when, [`load`] writes and asks meanwhile, [`story`] (pure) puts into words what
-//! was seen, [`run`] does one after the other. The faults themselves are those of [`super::trouble`].
+//! A run takes a [`scenario`] and a seed, prints a timeline, and checks that no acknowledged write is lost. [`scenario`]
+//! schedules the faults, [`load`] sends writes and probes, [`timeline`] describes the observed changes, and [`run`] drives
+//! them. [`scenario`] and [`timeline`] do no I/O. The faults are implemented in [`super::faults`].
 
 pub mod load;
 pub mod run;
 pub mod scenario;
-pub mod story;
+pub mod timeline;

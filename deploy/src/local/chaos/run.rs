@@ -1,4 +1,4 @@
-//! Runs a scenario on a cluster that is well, and prints what happens as it happens.
+//! Runs a scenario against a healthy cluster and prints the timeline as it happens.
 
 use std::{
     collections::BTreeSet,
@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use super::{
     load::Load,
     scenario::{SCENARIOS, Scenario, Step, schedule},
-    story,
+    timeline,
 };
 use crate::{
     local::{
         diagnosis::{self, Observed},
+        faults::{self, Action},
         paths::Paths,
         provision, status,
-        trouble::{self, Action},
     },
     pki::Pair,
     shape::Shape,
@@ -36,7 +36,7 @@ use crate::{
 /// Where the objects that are written lie; it is made before and deleted after.
 const NAMESPACE: &str = "kontiki-chaos";
 /// How often the cluster is looked at.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL: Duration = Duration::from_millis(250);
 /// How long a cluster must have been as before: its nodes tell of what ended a moment later.
 const STEADY: Duration = Duration::from_secs(3);
 /// How long it may take until then.
@@ -65,7 +65,7 @@ struct Run<'a> {
     before: Observed,
     last: Observed,
     is_silent: bool,
-    is_kept: bool,
+    passed: bool,
     cancel: &'a CancellationToken,
 }
 
@@ -73,45 +73,45 @@ struct Run<'a> {
 /// before after each fault, and nothing that was acknowledged is lost.
 pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == options.scenario) else {
-        bail!("there is no scenario {}; `kontiki chaos list` tells which there are", options.scenario);
+        bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
     };
     let paths = Paths::new(&options.cluster)?;
     let before = status::observe(&options.cluster)?;
     let shape = provision::read_shape(&paths)?;
     ensure!(
         diagnosis::diagnose(&before).healthy,
-        "cluster {} is not well, so that nothing could be learnt: see `kontiki status --name {}`",
+        "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
         options.cluster,
         options.cluster
     );
     let client = client(&paths, &shape)?;
-    runtime.block_on(make_namespace(&client))?;
+    runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
-    let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, is_kept: true, cancel };
+    let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
     run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
-    let done = run.steps(scenario, &shape, options.seed).and_then(|()| run.judge(runtime, &client));
-    let is_kept = run.is_kept;
+    let done = run.steps(scenario, &shape, options.seed).and_then(|()| run.verify(runtime, &client));
+    let passed = run.passed;
     drop(run);
     let cleaned = runtime.block_on(remove_namespace(&client));
-    done.and(cleaned).map(|()| is_kept)
+    done.and(cleaned).map(|()| passed)
 }
 
 /// Over the port of the host, as everybody reaches the cluster.
 fn client(paths: &Paths, shape: &Shape) -> Result<Client> {
     let administrator = Pair::read(&paths.pki(), "admin")?;
-    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's authority")?;
+    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
     let servers = vec![format!("https://127.0.0.1:{}", shape.port)];
     let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
-    Client::https(config, "kontiki-chaos").context("set up a client of the cluster")
+    Client::https(config, "kontiki-chaos").context("create an API client")
 }
 
-async fn make_namespace(client: &Client) -> Result<()> {
+async fn create_namespace(client: &Client) -> Result<()> {
     // One that was interrupted at the wrong moment leaves its own.
     remove_namespace(client).await?;
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
-    client.create::<Value>(NAMESPACES, "", &namespace).await.with_context(|| format!("make namespace {NAMESPACE}")).map(drop)
+    client.create::<Value>(NAMESPACES, "", &namespace).await.with_context(|| format!("create namespace {NAMESPACE}")).map(drop)
 }
 
 async fn remove_namespace(client: &Client) -> Result<()> {
@@ -120,8 +120,8 @@ async fn remove_namespace(client: &Client) -> Result<()> {
         let deleted = client.delete(NAMESPACES, "", NAMESPACE, &DeleteOptions::default()).await;
         match deleted {
             Err(error) if error.status().is_some_and(|status| status.code == 404) => return Ok(()),
-            _ if Instant::now() < end => tokio::time::sleep(LOOK).await,
-            Ok(()) => bail!("namespace {NAMESPACE} is not gone after {EMPTIED:?}: `kubectl describe namespace {NAMESPACE}`"),
+            _ if Instant::now() < end => tokio::time::sleep(POLL).await,
+            Ok(()) => bail!("namespace {NAMESPACE} still exists after {EMPTIED:?}: see `kubectl describe namespace {NAMESPACE}`"),
             Err(error) => return Err(error).with_context(|| format!("delete namespace {NAMESPACE}")),
         }
     }
@@ -132,20 +132,20 @@ impl Run<'_> {
         println!("{:7.1} s  {what}", self.load.now().as_secs_f64());
     }
 
-    fn find(&mut self, what: &str) {
-        self.is_kept = false;
-        self.note(&format!("WRONG: {what}"));
+    fn fail(&mut self, what: &str) {
+        self.passed = false;
+        self.note(&format!("FAILED: {what}"));
     }
 
     fn act(&self, step: &Step, action: Action) -> Result<()> {
-        step.nodes.iter().try_for_each(|node| trouble::act(self.cluster, node, action))
+        step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
     }
 
     fn steps(&mut self, scenario: &Scenario, shape: &Shape, seed: u64) -> Result<()> {
         for step in schedule(scenario, shape, seed) {
             let until = Instant::now() + step.calm;
             while Instant::now() < until && !self.cancel.is_cancelled() {
-                std::thread::sleep(LOOK.min(until.saturating_duration_since(Instant::now())));
+                std::thread::sleep(POLL.min(until.saturating_duration_since(Instant::now())));
             }
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
@@ -156,28 +156,28 @@ impl Run<'_> {
     }
 
     fn step(&mut self, step: &Step) -> Result<()> {
-        self.note(&format!("{}: {}", step.nodes.join(", "), step.fault.words()));
+        self.note(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
         let (began, failed) = (self.load.now(), self.failed());
         let begun = self.act(step, step.fault.beginning());
         if let Some((after, end)) = step.fault.end() {
             if begun.is_ok() {
-                self.look_until(began + after);
+                self.poll_until(began + after);
             }
             // Whatever came in between, no node is left as the fault made it.
-            let ended = step.nodes.iter().map(|node| trouble::act(self.cluster, node, end)).collect::<Result<Vec<()>>>();
+            let ended = step.nodes.iter().map(|node| faults::act(self.cluster, node, end)).collect::<Result<Vec<()>>>();
             begun.and(ended.map(drop))?;
         } else {
             begun?;
         }
         let over = self.load.now();
-        let Some(well) = self.look_until_well()? else {
-            self.find(&format!("not as before {} s after the fault", RECOVERED.as_secs()));
+        let Some(well) = self.wait_for_recovery()? else {
+            self.fail(&format!("the cluster did not recover within {} s of the fault", RECOVERED.as_secs()));
             return Ok(());
         };
-        let silence = story::longest_silence(&self.load.record().writes, began, self.load.now());
+        let silence = timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
         let failed = self.failed() - failed;
         self.note(&format!(
-            "as before {:.1} s after the fault; longest time without a write {:.1} s; {failed} requests failed",
+            "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} requests failed",
             well.saturating_sub(over).as_secs_f64(),
             silence.as_secs_f64()
         ));
@@ -185,64 +185,64 @@ impl Run<'_> {
     }
 
     fn failed(&self) -> usize {
-        self.load.record().asked.iter().map(|asked| asked.failures.len()).sum()
+        self.load.record().probes.iter().map(|asked| asked.failures.len()).sum()
     }
 
     /// Looks once and tells what is different. Whether the cluster is as before.
-    fn look(&mut self) -> bool {
+    fn poll(&mut self) -> bool {
         // A node that is just being started may hide what is to be seen; the next look tells.
         let Ok(now) = status::observe(self.cluster) else { return false };
-        for line in story::changes(&self.last, &now) {
+        for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
         }
         let is_silent = self.load.now().saturating_sub(self.load.last_write()) > SILENCE;
         if is_silent != self.is_silent {
-            self.note(if is_silent { "  no write is acknowledged" } else { "  writes are acknowledged again" });
+            self.note(if is_silent { "  writes are not acknowledged" } else { "  writes are acknowledged again" });
             self.is_silent = is_silent;
         }
         self.last = now;
-        !is_silent && story::is_as_before(&self.before, &self.last)
+        !is_silent && timeline::has_recovered(&self.before, &self.last)
     }
 
-    fn look_until(&mut self, end: Duration) {
+    fn poll_until(&mut self, end: Duration) {
         while self.load.now() < end && !self.cancel.is_cancelled() {
-            self.look();
-            std::thread::sleep(LOOK);
+            self.poll();
+            std::thread::sleep(POLL);
         }
     }
 
     /// When the cluster was as before, once it has stayed so.
-    fn look_until_well(&mut self) -> Result<Option<Duration>> {
+    fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
         let end = self.load.now() + RECOVERED;
         let mut since = None;
         while self.load.now() < end {
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
             }
-            let is_well = self.look();
+            let is_well = self.poll();
             since = is_well.then(|| since.unwrap_or_else(|| self.load.now()));
             match since {
                 Some(since) if self.load.now() >= since + STEADY => return Ok(Some(since)),
-                _ => std::thread::sleep(LOOK),
+                _ => std::thread::sleep(POLL),
             }
         }
         Ok(None)
     }
 
-    fn judge(&mut self, runtime: &Handle, client: &Client) -> Result<()> {
+    fn verify(&mut self, runtime: &Handle, client: &Client) -> Result<()> {
         let record = self.load.record();
         let list = runtime.block_on(client.list::<Named>(CONFIG_MAPS, NAMESPACE, &ListParams::default()));
         let there: BTreeSet<String> =
-            list.context("read what was written")?.items.into_iter().map(|one| one.metadata.name).collect();
-        let lost = story::lost(&record.writes, &there);
-        let silence = story::longest_silence(&record.writes, Duration::ZERO, self.load.now()).as_secs_f64();
+            list.context("list the written objects")?.items.into_iter().map(|one| one.metadata.name).collect();
+        let lost = timeline::lost(&record.writes, &there);
+        let silence = timeline::longest_write_gap(&record.writes, Duration::ZERO, self.load.now()).as_secs_f64();
         if let Some(first) = lost.first() {
-            self.find(&format!("{} acknowledged writes are lost, the first is {first}", lost.len()));
+            self.fail(&format!("{} acknowledged writes were lost, starting with {first}", lost.len()));
         }
         let (count, left) = (record.writes.len(), record.writes.len() - lost.len());
-        self.note(&format!("{count} writes acknowledged, {left} of them there; longest time without one {silence:.1} s"));
-        for asked in &record.asked {
-            self.note(&story::answers(asked));
+        self.note(&format!("{count} writes acknowledged, {left} of them found; longest gap between writes {silence:.1} s"));
+        for asked in &record.probes {
+            self.note(&timeline::probe_summary(asked));
         }
         Ok(())
     }

@@ -1,11 +1,11 @@
-//! What goes wrong, and when: pure, from a scenario, the shape of a cluster and a seed.
+//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's shape and a seed determine. Does no I/O.
 
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use crate::{
-    local::trouble::Action,
+    local::faults::Action,
     shape::{Role, Shape},
 };
 
@@ -59,20 +59,20 @@ impl Fault {
 
     /// What a person reads.
     #[must_use]
-    pub const fn words(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
-            Self::Crash => "Kontiki's processes are killed with -9, containers go on",
-            Self::Kill => "the power fails",
-            Self::Pause => "every process stands still for 10 s",
-            Self::Isolate => "cut off from everybody for 10 s",
-            Self::Stop => "stopped in order, for 5 s",
+            Self::Crash => "Kontiki's processes are killed with SIGKILL, containers keep running",
+            Self::Kill => "power cut",
+            Self::Pause => "all processes are paused for 10 s",
+            Self::Isolate => "network partition for 10 s",
+            Self::Stop => "graceful shutdown, down for 5 s",
         }
     }
 }
 
 /// Where a fault strikes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Where {
+pub enum Target {
     /// One server, as the seed decides.
     AServer,
     /// One agent, as the seed decides.
@@ -95,53 +95,53 @@ pub struct Scenario {
     /// What it shows.
     pub about: &'static str,
     /// What goes wrong where; the seed decides in which order.
-    pub faults: &'static [(Fault, Where)],
+    pub faults: &'static [(Fault, Target)],
 }
 
 /// All of them.
 pub const SCENARIOS: [Scenario; 7] = [
     Scenario {
         name: "short",
-        about: "one of each: a crash, a power cut, a pause and a cut network, of a server and of an agent",
+        about: "a crash, a power cut and a network partition of a server and of an agent, and a pause of a server",
         faults: &[
-            (Fault::Crash, Where::AServer),
-            (Fault::Crash, Where::AnAgent),
-            (Fault::Kill, Where::AServer),
-            (Fault::Kill, Where::AnAgent),
-            (Fault::Pause, Where::AServer),
-            (Fault::Isolate, Where::AServer),
-            (Fault::Isolate, Where::AnAgent),
+            (Fault::Crash, Target::AServer),
+            (Fault::Crash, Target::AnAgent),
+            (Fault::Kill, Target::AServer),
+            (Fault::Kill, Target::AnAgent),
+            (Fault::Pause, Target::AServer),
+            (Fault::Isolate, Target::AServer),
+            (Fault::Isolate, Target::AnAgent),
         ],
     },
     Scenario {
         name: "crashes",
-        about: "the processes of every node are killed, one node after the other: the leader is among them",
-        faults: &[(Fault::Crash, Where::EachServer), (Fault::Crash, Where::EachAgent)],
+        about: "kill Kontiki's processes on each node in turn, including the leader",
+        faults: &[(Fault::Crash, Target::EachServer), (Fault::Crash, Target::EachAgent)],
     },
     Scenario {
         name: "power-cuts",
-        about: "the power of every node fails, one after the other",
-        faults: &[(Fault::Kill, Where::EachServer), (Fault::Kill, Where::EachAgent)],
+        about: "cut the power of each node in turn",
+        faults: &[(Fault::Kill, Target::EachServer), (Fault::Kill, Target::EachAgent)],
     },
     Scenario {
         name: "pauses",
-        about: "every node stands still for a while, one after the other",
-        faults: &[(Fault::Pause, Where::EachServer), (Fault::Pause, Where::EachAgent)],
+        about: "pause each node in turn",
+        faults: &[(Fault::Pause, Target::EachServer), (Fault::Pause, Target::EachAgent)],
     },
     Scenario {
         name: "cuts",
-        about: "every node is cut off from the network for a while, one after the other",
-        faults: &[(Fault::Isolate, Where::EachServer), (Fault::Isolate, Where::EachAgent)],
+        about: "isolate each node from the network in turn",
+        faults: &[(Fault::Isolate, Target::EachServer), (Fault::Isolate, Target::EachAgent)],
     },
     Scenario {
         name: "restarts",
-        about: "every node is stopped in order and started again, as maintenance does it",
-        faults: &[(Fault::Stop, Where::EachServer), (Fault::Stop, Where::EachAgent)],
+        about: "shut down gracefully and restart each node in turn, as in maintenance",
+        faults: &[(Fault::Stop, Target::EachServer), (Fault::Stop, Target::EachAgent)],
     },
     Scenario {
         name: "blackout",
-        about: "the processes of all servers are killed at once, then the power of all nodes fails at once",
-        faults: &[(Fault::Crash, Where::AllServers), (Fault::Kill, Where::AllNodes)],
+        about: "kill Kontiki's processes on all servers at once, and cut the power of all nodes at once",
+        faults: &[(Fault::Crash, Target::AllServers), (Fault::Kill, Target::AllNodes)],
     },
 ];
 
@@ -156,37 +156,37 @@ pub struct Step {
     pub nodes: Vec<String>,
 }
 
-fn places(at: Where, shape: &Shape, luck: &mut StdRng) -> Vec<Vec<String>> {
+fn targets(at: Target, shape: &Shape, rng: &mut StdRng) -> Vec<Vec<String>> {
     let names = |role: Option<Role>| -> Vec<String> {
         let nodes = shape.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
         nodes.map(|node| node.name).collect()
     };
-    let one = |nodes: Vec<String>, luck: &mut StdRng| {
-        let chosen = luck.random_range(0..nodes.len().max(1));
+    let one = |nodes: Vec<String>, rng: &mut StdRng| {
+        let chosen = rng.random_range(0..nodes.len().max(1));
         nodes.into_iter().skip(chosen).take(1).map(|node| vec![node]).collect()
     };
     let each = |nodes: Vec<String>| nodes.into_iter().map(|node| vec![node]).collect();
     match at {
-        Where::AServer => one(names(Some(Role::Server)), luck),
-        Where::AnAgent => one(names(Some(Role::Agent)), luck),
-        Where::EachServer => each(names(Some(Role::Server))),
-        Where::EachAgent => each(names(Some(Role::Agent))),
-        Where::AllServers => vec![names(Some(Role::Server))],
-        Where::AllNodes => vec![names(None)],
+        Target::AServer => one(names(Some(Role::Server)), rng),
+        Target::AnAgent => one(names(Some(Role::Agent)), rng),
+        Target::EachServer => each(names(Some(Role::Server))),
+        Target::EachAgent => each(names(Some(Role::Agent))),
+        Target::AllServers => vec![names(Some(Role::Server))],
+        Target::AllNodes => vec![names(None)],
     }
 }
 
 /// The steps of a scenario: the same for the same seed. A fault with no place in this cluster is left out.
 #[must_use]
 pub fn schedule(scenario: &Scenario, shape: &Shape, seed: u64) -> Vec<Step> {
-    let mut luck = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut faults: Vec<(Fault, Vec<String>)> = Vec::new();
     for (fault, at) in scenario.faults {
-        faults.extend(places(*at, shape, &mut luck).into_iter().map(|nodes| (*fault, nodes)));
+        faults.extend(targets(*at, shape, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
     }
-    faults.shuffle(&mut luck);
-    let calm = |luck: &mut StdRng| Duration::from_millis(luck.random_range(CALM_MS));
-    faults.into_iter().map(|(fault, nodes)| Step { calm: calm(&mut luck), fault, nodes }).collect()
+    faults.shuffle(&mut rng);
+    let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(CALM_MS));
+    faults.into_iter().map(|(fault, nodes)| Step { calm: calm(&mut rng), fault, nodes }).collect()
 }
 
 #[cfg(test)]
@@ -199,9 +199,9 @@ mod tests {
 
     #[test]
     fn a_seed_repeats_a_schedule_and_each_node_has_its_turn() {
-        let count = |at: &Where| match at {
-            Where::EachServer => 3,
-            Where::EachAgent => 2,
+        let count = |at: &Target| match at {
+            Target::EachServer => 3,
+            Target::EachAgent => 2,
             _ => 1,
         };
         for scenario in SCENARIOS {

@@ -1,8 +1,8 @@
-//! Datagrams on their way from this machine to a Service or a node, and the responses.
+//! Forwards UDP datagrams from the host to a Service or a node, and the responses back.
 //!
-//! In: sockets of the host's namespace, one for each UDP port of a Service or port mapping. Each client has a socket of its own within the
-//! cluster while something is said, so that answers find back. All of this runs on the link's thread: a socket belongs to the
-//! namespace in which it was made.
+//! There is one socket in the host's network namespace for each UDP port of a Service or port mapping. Each active client has
+//! its own socket inside the cluster, so that responses can be routed back to it. All of this runs on the link thread, because
+//! a socket belongs to the namespace in which it was created.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Places, services::Entrances};
+use super::{Backends, services::ForwardedPorts};
 
 /// Longest datagram.
 const DATAGRAM_MAX: usize = 65_535;
@@ -29,15 +29,15 @@ const CLIENTS_MAX: usize = 1024;
 /// Datagrams of a client that wait to be passed on.
 const PENDING_MAX: usize = 64;
 /// A client that neither speaks nor is spoken to for this long is forgotten.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node that leaves a client without an answer for this long is left for the next one when the client speaks again: it may be
 /// down, or have no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a socket could not be read.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A port of this machine, and the port of the nodes that it leads to.
-pub struct Door {
+pub struct UdpListener {
     socket: std::net::UdpSocket,
     node_port: u16,
     /// The node of a port mapping; a Service is reached through any node.
@@ -52,7 +52,7 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     Ok(socket)
 }
 
-impl Door {
+impl UdpListener {
     /// Takes the port until `stop`.
     pub fn open(address: SocketAddr, node_port: u16, stop: CancellationToken) -> io::Result<Self> {
         Ok(Self { socket: bind(address)?, node_port, node: None, stop })
@@ -66,30 +66,30 @@ impl Door {
 
 /// Serves the `mapped` ports, and those of Services as they arrive, until `cancel`.
 pub(super) async fn serve(
-    mapped: Vec<Door>,
-    mut doors: mpsc::Receiver<Door>,
-    places: Arc<Places>,
-    entrances: watch::Receiver<Entrances>,
+    mapped: Vec<UdpListener>,
+    mut doors: mpsc::Receiver<UdpListener>,
+    places: Arc<Backends>,
+    entrances: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     for door in mapped {
-        tokio::spawn(lead(door, Arc::clone(&places), entrances.clone()));
+        tokio::spawn(forward(door, Arc::clone(&places), entrances.clone()));
     }
     while let Some(door) = tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None } {
-        tokio::spawn(lead(door, Arc::clone(&places), entrances.clone()));
+        tokio::spawn(forward(door, Arc::clone(&places), entrances.clone()));
     }
     Ok(())
 }
 
 /// A client that is spoken with.
-struct Known {
+struct Client {
     said: mpsc::Sender<Vec<u8>>,
     /// When it said something last.
     at: Instant,
 }
 
 /// Forgets whom nobody speaks with any more, and one besides where there are so many still. It begins anew if it speaks again.
-fn make_room(clients: &mut HashMap<SocketAddr, Known>, most: usize) {
+fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
     clients.retain(|_, known| !known.said.is_closed());
     let silent = clients.iter().min_by_key(|(_, known)| known.at).map(|(client, _)| *client);
     if let Some(silent) = silent.filter(|_| clients.len() >= most) {
@@ -98,13 +98,13 @@ fn make_room(clients: &mut HashMap<SocketAddr, Known>, most: usize) {
 }
 
 /// Gives each client of a door a talk of its own.
-async fn lead(door: Door, places: Arc<Places>, entrances: watch::Receiver<Entrances>) {
-    let Door { socket, node_port, node, stop } = door;
+async fn forward(door: UdpListener, places: Arc<Backends>, entrances: watch::Receiver<ForwardedPorts>) {
+    let UdpListener { socket, node_port, node, stop } = door;
     let near = match UdpSocket::from_std(socket) {
         Ok(near) => Arc::new(near),
-        Err(error) => return tracing::warn!(node_port, %error, "cannot lead datagrams to a Service"),
+        Err(error) => return tracing::warn!(node_port, %error, "cannot forward datagrams to a Service"),
     };
-    let mut clients: HashMap<SocketAddr, Known> = HashMap::new();
+    let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_MAX];
     let silent = Silent::default();
     loop {
@@ -114,12 +114,12 @@ async fn lead(door: Door, places: Arc<Places>, entrances: watch::Receiver<Entran
             continue;
         };
         if clients.get(&client).is_none_or(|known| known.said.is_closed()) {
-            make_room(&mut clients, CLIENTS_MAX);
+            evict_clients(&mut clients, CLIENTS_MAX);
             let turn = if entrances.borrow().spread.contains(&node_port) { usize::from(client.port()) } else { 0 };
             let (sender, said) = mpsc::channel(PENDING_MAX);
-            let nodes = node.map_or_else(|| by_hope(places.at(node_port, turn), &silent), |node| vec![node]);
-            tokio::spawn(talk(Arc::clone(&near), client, said, (nodes, Arc::clone(&silent)), PATIENCE));
-            clients.insert(client, Known { said: sender, at: Instant::now() });
+            let nodes = node.map_or_else(|| responsive_first(places.at(node_port, turn), &silent), |node| vec![node]);
+            tokio::spawn(session(Arc::clone(&near), client, said, (nodes, Arc::clone(&silent)), FAILOVER_TIMEOUT));
+            clients.insert(client, Client { said: sender, at: Instant::now() });
         }
         if let (Some(known), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
             known.at = Instant::now();
@@ -133,19 +133,19 @@ async fn lead(door: Door, places: Arc<Places>, entrances: watch::Receiver<Entran
 type Silent = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
 /// Those first that may answer. One that was silent gets its chance again: a pod may have come to it.
-fn by_hope(mut nodes: Vec<SocketAddr>, silent: &Silent) -> Vec<SocketAddr> {
+fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &Silent) -> Vec<SocketAddr> {
     let silent = silent.lock();
-    nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < SILENCE_MAX));
+    nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT));
     nodes
 }
 
 /// Passes on what a client says to one of the nodes, and the answers to the client.
-async fn talk(
+async fn session(
     near: Arc<UdpSocket>,
     client: SocketAddr,
     mut said: mpsc::Receiver<Vec<u8>>,
     (nodes, silent): (Vec<SocketAddr>, Silent),
-    patience: Duration,
+    failover_timeout: Duration,
 ) {
     // With one node a new socket would only change the source port, which breaks one-way streams.
     let has_fallback = nodes.len() > 1;
@@ -158,7 +158,7 @@ async fn talk(
         tokio::select! {
             datagram = said.recv() => {
                 let Some(datagram) = datagram else { return };
-                if has_fallback && unanswered.is_some_and(|since| since.elapsed() >= patience) {
+                if has_fallback && unanswered.is_some_and(|since| since.elapsed() >= failover_timeout) {
                     silent.lock().insert(node, Instant::now());
                     node = nodes.next().unwrap_or(node);
                     let Ok(next) = reach(node).await else { return };
@@ -174,7 +174,7 @@ async fn talk(
                 silent.lock().remove(&node);
                 let _ = near.send_to(buffer.get(..length).unwrap_or_default(), client).await;
             }
-            () = tokio::time::sleep(SILENCE_MAX) => return,
+            () = tokio::time::sleep(IDLE_TIMEOUT) => return,
         }
     }
 }
@@ -205,11 +205,11 @@ mod tests {
     #[tokio::test]
     async fn each_client_hears_its_own_answers() {
         let (node, clients, stop) = (bound().await, [bound().await, bound().await], CancellationToken::new());
-        let door = Door::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
+        let door = UdpListener::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
         let address = door.socket.local_addr().unwrap();
-        let places = Places { nodes: vec![Ipv4Addr::LOCALHOST], handover: BTreeMap::new() };
-        let (_entrances, known) = watch::channel(Entrances::default());
-        let leading = tokio::spawn(lead(door, Arc::new(places), known));
+        let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], handover: BTreeMap::new() };
+        let (_entrances, known) = watch::channel(ForwardedPorts::default());
+        let leading = tokio::spawn(forward(door, Arc::new(places), known));
         for (client, name) in clients.iter().zip(["a", "b"]) {
             client.send_to(name.as_bytes(), address).await.unwrap();
         }
@@ -226,16 +226,16 @@ mod tests {
     #[test]
     fn a_new_client_takes_the_place_of_the_most_silent_one() {
         let began = Instant::now();
-        let mut clients: HashMap<SocketAddr, Known> = HashMap::new();
+        let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
         let mut others = Vec::new();
         for (port, seconds) in [(1_u16, 2), (2, 1), (3, 3), (4, 0)] {
             let (said, other) = mpsc::channel(1);
             // The last one's talk is over.
             others.extend(Some(other).filter(|_| port != 4));
-            clients.insert((Ipv4Addr::LOCALHOST, port).into(), Known { said, at: began + Duration::from_secs(seconds) });
+            clients.insert((Ipv4Addr::LOCALHOST, port).into(), Client { said, at: began + Duration::from_secs(seconds) });
         }
         let mut left = |most| {
-            make_room(&mut clients, most);
+            evict_clients(&mut clients, most);
             let mut ports: Vec<_> = clients.keys().map(SocketAddr::port).collect();
             ports.sort_unstable();
             ports
@@ -250,7 +250,7 @@ mod tests {
         let (nodes, silent) = ([&mute, &node].map(|socket| socket.local_addr().unwrap()), Silent::default());
         let (client_address, (say, said)) = (client.local_addr().unwrap(), mpsc::channel(PENDING_MAX));
         let talking =
-            tokio::spawn(talk(Arc::new(near), client_address, said, (nodes.to_vec(), Arc::clone(&silent)), Duration::ZERO));
+            tokio::spawn(session(Arc::new(near), client_address, said, (nodes.to_vec(), Arc::clone(&silent)), Duration::ZERO));
         say.send(b"once".to_vec()).await.unwrap();
         assert_eq!(heard(&mute).await.0, "once");
         say.send(b"again".to_vec()).await.unwrap();
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(asked, "again");
         node.send_to(b"yes", from).await.unwrap();
         assert_eq!(heard(&client).await.0, "yes");
-        assert_eq!(by_hope(nodes.to_vec(), &silent), [nodes[1], nodes[0]]);
+        assert_eq!(responsive_first(nodes.to_vec(), &silent), [nodes[1], nodes[0]]);
         drop(say);
         tokio::time::timeout(DEADLINE, talking).await.unwrap().unwrap();
     }

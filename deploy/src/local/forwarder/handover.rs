@@ -1,7 +1,7 @@
-//! Hands accepted connections over to a server's process: it lives on the same machine, and answers without a detour through
-//! this one and the link between the nodes.
+//! Passes an accepted connection to a server's process as a file descriptor. The server is on the same machine, so it can
+//! respond directly, without going through the supervisor and the link.
 //!
-//! What is kept is a descriptor of the client's connection, for the server may stand still: then nobody else could end it.
+//! The forwarder keeps its own descriptor of the connection: if the server is paused, no other process could close it.
 
 use std::io::{Error, IoSlice, Result};
 use std::mem::MaybeUninit;
@@ -14,21 +14,21 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
 
 /// A client's connection in a server's hands.
-pub(super) struct InTheirHands {
+pub(super) struct Handover {
     /// Open as long as the server uses the client's connection.
     receipt: UnixStream,
 }
 
-impl InTheirHands {
+impl Handover {
     /// Gives a client's connection to the server that listens in a file.
-    pub(super) async fn give(client: &TcpStream, socket: &Path) -> Result<Self> {
+    pub(super) async fn send(client: &TcpStream, socket: &Path) -> Result<Self> {
         let receipt = UnixStream::connect(socket).await?;
         receipt.async_io(Interest::WRITABLE, || send(&receipt, client)).await?;
         Ok(Self { receipt })
     }
 
     /// Waits until the server no longer uses it, or is no more.
-    pub(super) async fn over(mut self) {
+    pub(super) async fn closed(mut self) {
         // Nothing is ever said here.
         let _ = self.receipt.read(&mut [0]).await;
     }
@@ -39,7 +39,7 @@ fn send(receipt: &UnixStream, client: &TcpStream) -> Result<()> {
     let mut beside = SendAncillaryBuffer::new(&mut space);
     let descriptors = [client.as_fd()];
     if !beside.push(SendAncillaryMessage::ScmRights(&descriptors)) {
-        return Err(Error::other("there is no room for a descriptor"));
+        return Err(Error::other("the control message buffer is too small for a file descriptor"));
     }
     // A descriptor travels beside a byte at least.
     sendmsg(receipt, &[IoSlice::new(&[0])], &mut beside, SendFlags::NOSIGNAL)?;
@@ -65,7 +65,7 @@ mod tests {
         let mut client = TcpStream::connect(port.local_addr().unwrap()).unwrap();
         let (accepted, _) = port.accept().unwrap();
 
-        let given = InTheirHands::give(&accepted, &path).await.unwrap();
+        let given = Handover::send(&accepted, &path).await.unwrap();
         let (receipt, _) = server.accept().await.unwrap();
         receipt.readable().await.unwrap();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -78,7 +78,7 @@ mod tests {
         client.read_exact(&mut heard).unwrap();
         assert_eq!(&heard, b"hello");
 
-        let over = given.over();
+        let over = given.closed();
         tokio::pin!(over);
         assert!(futures::poll!(over.as_mut()).is_pending(), "it is in use");
         drop(receipt);
@@ -89,6 +89,6 @@ mod tests {
     async fn a_server_that_takes_nothing_over_is_an_error() {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(port.local_addr().unwrap()).unwrap();
-        assert!(InTheirHands::give(&client, Path::new("/nowhere/api.sock")).await.is_err());
+        assert!(Handover::send(&client, Path::new("/nowhere/api.sock")).await.is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! Addresses for Services of type LoadBalancer: each gets one of this machine's own, on which its ports are. Pure.
+//! Allocates a loopback address to each LoadBalancer Service, on which the host serves its ports. Does no I/O.
 //!
-//! All of 127.0.0.0/8 is this machine. The two numbers in the middle are the port of the cluster's API, which no other cluster
-//! on the machine has. Who brings a load balancer of their own names it by `loadBalancerClass`, or is faster.
+//! All of 127.0.0.0/8 is local. The two middle octets are the cluster's API port, which is unique on the host. Another load
+//! balancer implementation can claim a Service with `loadBalancerClass`, or by assigning an address first.
 //! <https://kubernetes.io/docs/concepts/services-networking/service/#loadbalancer>
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};

@@ -1,4 +1,4 @@
-//! Asks one API server whether it is ready.
+//! The readiness probe for one API server.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,7 +23,9 @@ impl Probe {
     pub fn new(authority_pem: &str) -> Result<Self> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority_pem.as_bytes()) {
-            roots.add(certificate.context("parse the cluster's authority")?).context("trust the cluster's authority")?;
+            roots
+                .add(certificate.context("parse the cluster's CA certificate")?)
+                .context("trust the cluster's CA certificate")?;
         }
         let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -35,10 +37,10 @@ impl Probe {
 
     /// Whether `/readyz` answers 200 in time.
     pub async fn is_ready(&self, server: SocketAddr) -> bool {
-        matches!(tokio::time::timeout(DEADLINE, self.ask(server)).await, Ok(Ok(StatusCode::OK)))
+        matches!(tokio::time::timeout(DEADLINE, self.request(server)).await, Ok(Ok(StatusCode::OK)))
     }
 
-    async fn ask(&self, server: SocketAddr) -> Result<StatusCode> {
+    async fn request(&self, server: SocketAddr) -> Result<StatusCode> {
         let stream = TcpStream::connect(server).await?;
         let stream = self.connector.connect(ServerName::IpAddress(server.ip().into()), stream).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;

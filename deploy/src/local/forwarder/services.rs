@@ -1,6 +1,6 @@
-//! Which Services this machine leads to, and at which addresses.
+//! Watches Services to determine which host addresses and ports to forward.
 //!
-//! In: Services from an API server. Out: their TCP and UDP ports, as they change, and addresses for those of type LoadBalancer.
+//! Publishes the current set of their TCP and UDP ports, and writes the addresses of LoadBalancer Services to their status.
 
 use std::{
     collections::BTreeSet,
@@ -114,7 +114,7 @@ impl Spec {
 
 /// Where this machine listens, and the port of the nodes that this leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entrance {
+pub struct ForwardedPort {
     /// For what.
     pub protocol: Protocol,
     /// Where.
@@ -125,9 +125,9 @@ pub struct Entrance {
 
 /// The ways into the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entrances {
+pub struct ForwardedPorts {
     /// All of them.
-    pub all: BTreeSet<Entrance>,
+    pub all: BTreeSet<ForwardedPort>,
     /// Those of the nodes' ports whose clients are spread over the nodes.
     pub spread: BTreeSet<u16>,
 }
@@ -140,14 +140,14 @@ pub fn client(paths: &Paths, shape: &Shape) -> Result<Client> {
 /// The same, of some of the servers.
 pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
     let administrator = Pair::read(&paths.pki(), "admin")?;
-    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's authority")?;
+    let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
     let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
-    Client::https(config, "kontiki-up").context("set up a client of the cluster")
+    Client::https(config, "kontiki-up").context("create an API client")
 }
 
-/// Follows the Services until `cancel`.
-pub async fn follow(client: Client, range: Range, entrances: watch::Sender<Entrances>, cancel: CancellationToken) {
+/// Watches the Services until `cancel`.
+pub async fn watch_services(client: Client, range: Range, entrances: watch::Sender<ForwardedPorts>, cancel: CancellationToken) {
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
     let options = ReflectorOptions::default();
@@ -161,12 +161,12 @@ pub async fn follow(client: Client, range: Range, entrances: watch::Sender<Entra
             () = cancel.cancelled() => return,
         }
         let services = services.entries();
-        let now = entrances_of(services.iter().map(|(_, service)| &**service), range);
+        let now = forwarded_ports(services.iter().map(|(_, service)| &**service), range);
         entrances.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
         is_done = true;
         for (key, address) in range.plan(&services) {
             if let Err(error) = publish(&client, &key, address).await {
-                tracing::warn!(%key, %error, "cannot write the address of a Service");
+                tracing::warn!(%key, %error, "cannot update the LoadBalancer address of a Service");
                 is_done = false;
             }
         }
@@ -185,12 +185,12 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
 }
 
 /// Node ports at 127.0.0.1, and the ports of Services at their addresses.
-fn entrances_of<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> Entrances {
-    let mut entrances = Entrances::default();
+fn forwarded_ports<'a>(services: impl Iterator<Item = &'a Service>, range: Range) -> ForwardedPorts {
+    let mut entrances = ForwardedPorts::default();
     for service in services {
         let addresses: Vec<Ipv4Addr> = range.own(service).collect();
         for (protocol, port, node_port) in service.spec.node_ports() {
-            let at = |address: Ipv4Addr, port| Entrance { protocol, address: SocketAddr::from((address, port)), node_port };
+            let at = |address: Ipv4Addr, port| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
             entrances.all.insert(at(Ipv4Addr::LOCALHOST, node_port));
             entrances.all.extend(addresses.iter().map(|address| at(*address, port)));
             if service.spec.is_spread() {
@@ -214,7 +214,7 @@ mod tests {
         ]);
         let status = json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
         let service: Service = serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
-        let entrances = entrances_of([service].iter(), Range { api_port: 6443 });
+        let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
         let shown: Vec<String> =
             entrances.all.iter().map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port)).collect();
         let wanted =
@@ -228,7 +228,7 @@ mod tests {
             let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
             let spec = json!({"ports": ports, "externalTrafficPolicy": policy, "sessionAffinity": affinity});
             let service: Service = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let entrances = entrances_of([service].iter(), Range { api_port: 6443 });
+            let entrances = forwarded_ports([service].iter(), Range { api_port: 6443 });
             assert_eq!(entrances.spread.contains(&30080), wanted, "{policy} {affinity}");
         };
         check("Local", "None", true);

@@ -1,7 +1,7 @@
-//! The host's root file system as a node's: the layout of clusters created by 0.1.0, whose `hostPath` data is on the host.
+//! Uses the host's root file system for a node. Clusters created by 0.1.0 do so, because their `hostPath` data is on the host.
 //!
-//! A missing mount point has to be created on the host. It is recorded first, so that [`remove_mount_points`] removes it
-//! however the cluster ended.
+//! A missing mount point has to be created on the host. It is recorded first, so that [`remove_mount_points`] removes it even
+//! after a crash.
 
 use std::{
     fs,
@@ -59,7 +59,7 @@ pub(super) fn remove_mount_points(paths: &Paths) {
         if let Err(error) = removed
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!("{} stays: {error}", place.display());
+            tracing::warn!("cannot remove {}: {error}", place.display());
         }
     }
 }

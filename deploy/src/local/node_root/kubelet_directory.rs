@@ -21,13 +21,13 @@ pub fn bind(paths: &Paths, node: &str) -> Result<()> {
     let place = Path::new(PLACE);
     if let Err(error) = keep(place, &mark(paths), node) {
         // Only drivers that expect it would miss it.
-        tracing::warn!(%error, "{PLACE} cannot be made: storage drivers must be told where the kubelet's folder is");
+        tracing::warn!(%error, "cannot create {PLACE}: CSI drivers must be configured with the kubelet's directory");
         return Ok(());
     }
     let from = paths.kubelet(node);
-    fs::create_dir_all(&from).with_context(|| format!("make {}", from.display()))?;
+    fs::create_dir_all(&from).with_context(|| format!("create {}", from.display()))?;
     mount(Some(&from), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .with_context(|| format!("show {} as {PLACE}", from.display()))
+        .with_context(|| format!("mount {} at {PLACE}", from.display()))
 }
 
 /// Removes what [`bind`] made on the host, unless another cluster still has it.

@@ -1,8 +1,8 @@
 //! A root file system that belongs to one node, stored in the node's directory.
 //!
-//! The host lends its programs, libraries and CA certificates as the lower layers of overlays, so a node needs no image
-//! and its writes never reach the host. Mount points are created after `pivot_root`: a symbolic link that a pod left in
-//! the node's file system resolves within the node.
+//! The host's programs, libraries and CA certificates are the lower layers of overlays, so a node needs no image and its
+//! writes never reach the host. Mount points are created after `pivot_root`, so a symbolic link that a pod left in the node's
+//! file system resolves within the node.
 
 use std::{
     fs::{self, File, Permissions},

@@ -1,4 +1,4 @@
-//! Turns what the user gave `kontiki up` into a shape, and validates it against an existing cluster before anything is written.
+//! Turns the options of `kontiki up` into a shape, and validates it against an existing cluster before anything is written.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use kontiki_kubelet::configuration::Configuration;
 
 use super::{RegistrySources, read_shape, registries};
 use crate::{
-    local::{paths::Paths, supervisor, trouble},
+    local::{faults, paths::Paths, supervisor},
     shape::{Request, Shape},
 };
 
@@ -61,7 +61,7 @@ pub(super) fn check_existing(paths: &Paths, stored: &Shape, requested: &Shape) -
         );
     }
     if stored.offline != requested.offline {
-        let has_nodes = stored.nodes().iter().any(|node| trouble::running(paths, node).is_some());
+        let has_nodes = stored.nodes().iter().any(|node| faults::running(paths, node).is_some());
         ensure!(
             !has_nodes && supervisor::running(paths)?.is_none(),
             "cluster {name} is running with --offline={}: to change that, stop it with `kontiki down --keep-data --name {name}`",
@@ -80,7 +80,9 @@ fn check_kubelet_config(paths: &Paths, shape: &Shape, node: &str) -> Result<()> 
     };
     let configuration = Configuration::parse(&text).with_context(|| path.display().to_string())?;
     match configuration.cluster_domain.filter(|domain| *domain != shape.settings.dns_domain) {
-        Some(domain) => bail!("{}: clusterDomain {domain}: the cluster's is {}", path.display(), shape.settings.dns_domain),
+        Some(domain) => {
+            bail!("{}: clusterDomain {domain}: the cluster's domain is {}", path.display(), shape.settings.dns_domain)
+        }
         None => Ok(()),
     }
 }

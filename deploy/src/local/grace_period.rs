@@ -1,4 +1,4 @@
-//! How long a node may take to go down: what its kubelet's settings give to pods.
+//! The time that a node may take to shut down, derived from its kubelet's shutdown grace period.
 
 use std::{fs, time::Duration};
 

@@ -1,7 +1,7 @@
-//! What people do to the nodes of a local cluster to see how their own software takes it.
+//! Faults that users inject into the nodes of a local cluster to test their own workloads.
 //!
-//! In: a node that runs, or was stopped. Out: signals to its processes, a file that the supervisor obeys, or rules in the
-//! node's own network namespace. Nothing of the host changes.
+//! A fault is a signal to the node's processes, a marker file that the supervisor reads, or nftables rules in the node's network
+//! namespace. The host's configuration does not change.
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{cgroup::Cgroup, grace, link::INTERFACE, namesake, paths::Paths, provision};
+use super::{cgroup::Cgroup, grace_period, link::INTERFACE, name_conflict, paths::Paths, provision};
 use crate::{files::remove_if_exists, shape::Node};
 
 /// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
@@ -56,7 +56,7 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
         let names: Vec<_> = shape.nodes().into_iter().map(|node| node.name).collect();
         bail!("cluster {cluster} has no node {node}; it has {}", names.join(", "));
     };
-    namesake::check(&paths)?;
+    name_conflict::check(&paths)?;
     match action {
         Action::Stop => stop(&paths, &node),
         Action::Start => start(&paths, &node),
@@ -78,7 +78,7 @@ pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
 
 /// Whether a process was paused.
 #[must_use]
-pub fn stands_still(pid: i32) -> bool {
+pub fn is_paused(pid: i32) -> bool {
     // The state follows the name, which may hold anything but is in brackets.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, after)| after.trim_start().starts_with('T'))
@@ -97,12 +97,12 @@ pub fn start(paths: &Paths, node: &Node) -> Result<()> {
 /// Ends a node in order; it stays down.
 pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
     let file = paths.stopped(&node.name);
-    File::create(&file).with_context(|| format!("make {}", file.display()))?;
-    let end = Instant::now() + grace::shutdown_grace(paths, &node.name) + STOP_DEADLINE;
+    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    let end = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_DEADLINE;
     while let Some(init) = running(paths, node) {
         let late = Instant::now().saturating_duration_since(end);
         if late > STOP_DEADLINE {
-            bail!("{} does not end", node.name);
+            bail!("{} did not stop in time", node.name);
         }
         // An init that has only just begun does not hear it yet.
         send(init, if late.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
@@ -112,7 +112,7 @@ pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
 }
 
 fn init(paths: &Paths, node: &Node) -> Result<i32> {
-    running(paths, node).with_context(|| format!("{} does not run", node.name))
+    running(paths, node).with_context(|| format!("{} is not running", node.name))
 }
 
 /// A process that has ended meanwhile needs no signal.
@@ -130,7 +130,7 @@ fn crash(paths: &Paths, node: &Node) -> Result<()> {
     };
     let processes: Vec<i32> = Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect();
     if processes.is_empty() {
-        bail!("no process of Kontiki runs on {}", node.name);
+        bail!("no Kontiki process is running on {}", node.name);
     }
     processes.into_iter().try_for_each(|pid| send(pid, Signal::SIGKILL))
 }
@@ -138,7 +138,7 @@ fn crash(paths: &Paths, node: &Node) -> Result<()> {
 fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
     let processes = Cgroup::node(paths, &node.name).processes()?;
     if processes.is_empty() {
-        bail!("{} does not run", node.name);
+        bail!("{} is not running", node.name);
     }
     processes.into_iter().try_for_each(|pid| send(pid, signal))
 }
@@ -160,7 +160,7 @@ fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
     let namespace = PathBuf::from(format!("/proc/{}/ns/net", init(paths, node)?));
     on_thread(move || {
         let namespace = File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
-        setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the node's network")?;
+        setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the node's network namespace")?;
         host_ports::apply(&rules)
     })
 }

@@ -1,7 +1,7 @@
-//! Clusters of one name in several folders: only one of them runs at a time.
+//! Detects a running cluster of the same name in another state directory. Only one of them can run at a time.
 //!
-//! A cluster's cgroup, link and context of kubectl are called by its name alone, wherever its folder is. Whose they are is
-//! written nowhere, and so is never out of date: the processes of a cluster have its folder in their environment.
+//! A cluster's cgroup, link namespace and kubectl context depend only on its name. Their owner is not recorded in a file, which
+//! could be stale: it is found from the state directory in the environment of the cluster's processes.
 
 use std::{
     collections::BTreeSet,
@@ -14,32 +14,33 @@ use std::{
 use anyhow::{Result, bail};
 
 use super::{
+    faults,
     paths::{Paths, STATE},
-    provision, supervisor, trouble,
+    provision, supervisor,
 };
 
 /// Fails where what runs under this cluster's name is another folder's. Of two that do run, neither is in the way: nobody could
 /// end them.
 pub fn check(paths: &Paths) -> Result<()> {
     let name = paths.name();
-    for folder in folders(name) {
+    for folder in state_directories(name) {
         let other = Paths::below(&folder, name)?;
         if other.root() != paths.root() && runs(&other) && !runs(paths) {
             let folder = folder.display();
-            bail!("a cluster {name} runs from another folder: set {STATE}={folder} if it is meant, or choose another --name");
+            bail!("cluster {name} is running from another state directory: set {STATE}={folder}, or choose another --name");
         }
     }
     Ok(())
 }
 
 /// Where processes that work for a cluster of that name say that clusters lie.
-fn folders(name: &str) -> BTreeSet<PathBuf> {
+fn state_directories(name: &str) -> BTreeSet<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|process| folder_of(&process.path(), name)).collect()
+    processes.filter_map(|process| state_directory_of(&process.path(), name)).collect()
 }
 
 /// The supervisor and the first processes of each node are started as `kontiki COMMAND --cluster NAME`.
-fn folder_of(process: &Path, name: &str) -> Option<PathBuf> {
+fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     let line = fs::read_to_string(process.join("cmdline")).ok()?;
     if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
         return None;
@@ -53,7 +54,7 @@ fn folder_of(process: &Path, name: &str) -> Option<PathBuf> {
 /// By the cluster's own files: what is left of one whose folder is gone is anybody's to remove.
 fn runs(paths: &Paths) -> bool {
     let nodes = provision::read_shape(paths).map(|shape| shape.nodes()).unwrap_or_default();
-    matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| trouble::running(paths, node).is_some())
+    matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| faults::running(paths, node).is_some())
 }
 
 #[cfg(test)]
@@ -71,7 +72,7 @@ pub mod tests {
     use super::*;
 
     /// Shows a cluster whose supervisor runs, and one of the same name in an empty folder.
-    pub fn with_namesakes(look: impl FnOnce(&Paths, &Paths)) {
+    pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let running = Paths::below(first.path(), &name).unwrap();
@@ -94,7 +95,7 @@ pub mod tests {
 
     #[test]
     fn a_name_is_taken_while_another_folder_runs_it() {
-        with_namesakes(|running, other| {
+        with_name_conflict(|running, other| {
             let folder = running.root().parent().unwrap();
             let refused = check(other).unwrap_err().to_string();
             assert!(refused.contains(&format!("{STATE}={}", folder.display())), "{refused}");
@@ -109,7 +110,7 @@ pub mod tests {
 
     #[test]
     fn two_that_run_can_be_ended() {
-        with_namesakes(|_, other| {
+        with_name_conflict(|_, other| {
             fs::create_dir(other.root()).unwrap();
             let _held = hold(other, std::process::id());
             check(other).unwrap();
