@@ -73,8 +73,10 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
 
     let supervisor = records(host).supervisor()?;
     node::signal(supervisor, Signal::SIGKILL)?;
+    // It may still hold its lock at this point.
     eventually(DEADLINE, "the supervisor exits", || Ok(File::open(format!("/proc/{supervisor}/exe")).err()))?;
     up()?;
+    ensure!(records(host).supervisor()? != supervisor, "`up` did not start a supervisor");
     in_node(host, relays_tcp_and_udp).context("after a restart of the supervisor")?;
 
     for address in ADDRESSES {

@@ -22,10 +22,14 @@ const GONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Ends a supervisor of another build. Its nodes run on, for it is killed: asked to end, it would take them along.
 pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
-    if let Some(pid) = supervisor::running(paths)?.filter(|pid| !runs_this_program(*pid)) {
+    let Some(pid) = supervisor::running(paths)? else { return Ok(()) };
+    if !runs_this_program(pid) {
         faults::send(pid, Signal::SIGKILL)?;
-        supervisor::wait_until_gone(paths, GONE_WITHIN);
+    } else if Path::new(&format!("/proc/{pid}/exe")).exists() {
+        return Ok(());
     }
+    // An exiting process loses its executable before its files: it holds the lock, but will not serve again.
+    supervisor::wait_until_gone(paths, GONE_WITHIN);
     Ok(())
 }
 
