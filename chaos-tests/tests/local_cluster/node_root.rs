@@ -43,12 +43,13 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
     let script = format!(
         "cd /node; for directory in {directories}; do echo kept > $directory/{name}; done; echo from the pod > data/reply
         test ! -e .{}; test ! -e etc/shadow; test -e receiving/later/mounted; test ! -e data/later/mounted
-        if echo > run/{name}/note; then exit 1; fi; cat run/{name}/note",
+        if (echo > run/{name}/note) 2> /dev/null; then exit 1; fi; cat run/{name}/note",
         private.display()
     );
     let output = on_node(host, "agent-1", root, &script);
     umount(&later)?;
-    ensure!(output?.ends_with("from the host"));
+    let output = output?;
+    ensure!(output == "from the host", "{output}");
     ensure!(fs::read_to_string(shared.join("reply"))? == "from the pod\n");
     for directory in directories.split(' ').chain(["run"]) {
         ensure!(!root.join(directory).join(name).exists(), "the pod wrote to the host's /{directory}");
