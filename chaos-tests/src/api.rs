@@ -1,4 +1,4 @@
-//! A small client of the API over HTTPS with the administrator's certificate: no retries, every call with a deadline.
+//! A small HTTPS client of the Kubernetes API that uses the admin certificate. It never retries, and every call has a deadline.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! One local cluster with a state folder, a kubeconfig and a name of its own, taken down at the end.
+//! A local cluster with its own name, state directory and kubeconfig; removed on drop.
 
 use std::{
     path::{Path, PathBuf},

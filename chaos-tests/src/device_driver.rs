@@ -1,5 +1,4 @@
-//! A vendor's programs as small as they can be: a plugin that brings the node's zeroes, and a driver for devices that are
-//! claimed.
+//! Minimal device drivers: a device plugin that exposes the node's `/dev/zero`, and a DRA driver.
 
 use std::{
     process::{Command, Stdio},

@@ -1,4 +1,4 @@
-//! etcdctl against the store's members, from the cluster's link.
+//! Runs etcdctl against the store members, in the cluster's link namespace.
 
 use std::{
     fs::File,

@@ -1,4 +1,4 @@
-//! Counts what a cluster's nodes have of things that leak.
+//! Counts the resources of a cluster's nodes that can leak.
 
 use std::{collections::BTreeSet, path::Path};
 

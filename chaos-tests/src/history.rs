@@ -1,4 +1,4 @@
-//! What workloads record and checkers read: plain data, times since the scenario began.
+//! The records that workloads write and checkers read. Times are relative to the start of the scenario.
 
 use std::{collections::BTreeSet, time::Duration};
 

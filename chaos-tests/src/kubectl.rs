@@ -1,4 +1,4 @@
-//! kubectl, in every version that the machine has.
+//! Runs every installed version of kubectl.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,9 +1,8 @@
-//! Clusters of real processes, driven from outside as an operator would.
+//! Black-box test harness for clusters of real processes.
 //!
-//! In: the built binary. Out: whether it does what its users are told. Nothing that is in it
-//! is used here but protocols: what a test sees is what a user sees. `workload` makes load and keeps records (`history`),
-//! `check` judges records and knows no workload, `scenario` puts them together with faults. `store` tries the
-//! store by itself, before the judge of its simulation.
+//! It drives the built binary through its command line and protocols only, so a test sees what a user sees. `workload` generates
+//! load and records a `history`, `check` validates histories, and `scenario` combines them with faults. `store` tests the store
+//! alone, with the checkers of its simulation.
 
 pub mod api;
 pub mod check;

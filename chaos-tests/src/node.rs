@@ -1,7 +1,7 @@
-//! One node of a cluster from outside: its processes by the cluster's own records, and its network namespace.
+//! Access to one node of a cluster: its processes, found through the cluster's state directory, and its network namespace.
 //!
-//! One process holds several parts: a server is store, API server, scheduler and controllers, an agent is kubelet, proxy and
-//! DNS, the supervisor is the forwarder and the parent of nodes. Whoever kills one kills them all, as a crash would.
+//! A process holds several components, and killing it kills all of them, as a crash would. A server is the store, API server,
+//! scheduler and controllers; an agent is the kubelet, proxy and DNS; the supervisor is the forwarder and the nodes' parent.
 
 use std::{
     fs::File,

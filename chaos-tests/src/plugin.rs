@@ -1,4 +1,4 @@
-//! What all plugins of a kubelet have in common: sockets in its folder, and an answer to who they are.
+//! What all kubelet plugins share: sockets in the kubelet's directory, and the registration service.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Processes of a test's own.
+//! Child processes of a test.
 
 use std::process::{Child, Command, Stdio};
 

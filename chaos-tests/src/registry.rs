@@ -1,4 +1,4 @@
-//! A registry in a network namespace of its own, attached to a cluster's link: what the nodes pull from.
+//! An image registry for the nodes, in its own network namespace on the cluster's link.
 
 use std::{
     fs::File,

@@ -1,4 +1,4 @@
-//! A storage driver as small as it can be: its volumes are folders of the machine, which it binds where the kubelet says.
+//! A minimal CSI driver. Its volumes are host directories, which it bind-mounts at the kubelet's target paths.
 
 use std::{
     collections::HashMap,

@@ -1,7 +1,7 @@
-//! Clusters under fire: a cluster that is killed, stopped, cut off and rebooted under load keeps its word.
+//! Chaos tests: a loaded cluster keeps its guarantees while nodes are killed, stopped, partitioned and rebooted.
 //!
-//! `make test` runs the short scenarios; `make chaos` all of them, or the one that `SCENARIO` names, each as `SEED` says.
-//! A scenario that fails prints its seed: the same one replays it.
+//! `make test` runs the short scenarios. `make chaos` runs all of them, or the one that `SCENARIO` names.
+//! A failed scenario prints its seed; setting `SEED` to it replays the run.
 
 #[path = "chaos/by_accident.rs"]
 mod by_accident;

@@ -1,4 +1,4 @@
-//! What was acknowledged is there.
+//! Durability: every acknowledged write is present.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Services answer on every node that no fault keeps from their endpoints, and the API goes on acknowledging writes.
+//! Availability: Services respond on every node that can reach their endpoints, and the API keeps acknowledging writes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The cluster is as it was declared to be: nodes ready, replicas available, endpoints those pods that are ready.
+//! Convergence: nodes are ready, replicas are available, and the endpoints are exactly the ready pods.
 
 use std::collections::BTreeSet;
 

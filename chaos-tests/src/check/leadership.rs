@@ -1,4 +1,4 @@
-//! Leadership changes hands only when the last claim has run out or was given up: two leaders never write at once.
+//! Leader election: a Lease changes its holder only after it expired or was released, so two leaders never write at once.
 
 use serde_json::Value;
 

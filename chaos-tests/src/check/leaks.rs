@@ -1,4 +1,4 @@
-//! What a workload needed is gone after it: processes, mounts, interfaces, routes, rules, control groups.
+//! Leaks: a deleted workload leaves no processes, mounts, interfaces, routes, rules or cgroups.
 
 use std::collections::BTreeMap;
 

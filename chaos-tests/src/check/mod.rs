@@ -1,6 +1,6 @@
-//! Judges of what workloads saw: pure functions from records to findings, an empty list meaning that all is well.
+//! Checkers: pure functions from a workload's history to a list of violations, which is empty on success.
 //!
-//! None knows which workload or fault produced the records; each has a test in which it finds a planted fault.
+//! A checker does not know which workload or fault produced the history. Each has a test in which it detects an injected bug.
 
 pub mod acknowledged;
 pub mod availability;

@@ -1,4 +1,4 @@
-//! Nobody acts twice: a Job that wants one pod gets one.
+//! No duplicate actions: a Job that specifies one pod gets exactly one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

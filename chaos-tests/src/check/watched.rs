@@ -1,4 +1,4 @@
-//! A watch tells each change once, in order, and leaves none out.
+//! A watch delivers every change exactly once and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 

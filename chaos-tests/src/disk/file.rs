@@ -1,4 +1,4 @@
-//! One file: what readers see, what the disk surely has, and the changes between the two.
+//! One file: its visible contents, its durable contents, and the unsynced writes between the two.
 
 use rand::{Rng, rngs::StdRng};
 

@@ -1,9 +1,8 @@
-//! A disk that can fail: a FUSE file system in this process's memory that forgets what was not synced.
+//! Disk fault injection: an in-memory FUSE file system that can lose unsynced data, stall or run full.
 //!
-//! In: a folder to lie at. Out: a file system that on a power cut loses each file's and folder's unsynced changes (some
-//! of them, the last one torn), that stalls, that is full. `kill -9` proves no fsync, for the page cache survives it;
-//! this does. Invariant: what a successful fsync covered is there after any power cut, unless the disk was told to lie.
-//! `tree` decides and knows neither kernel nor clock; `mount` answers the kernel.
+//! A simulated power failure drops some of each file's and directory's unsynced changes and tears the last one. `kill -9` cannot
+//! prove an fsync, because the page cache survives it. Invariant: data covered by a successful fsync survives any power failure,
+//! unless the disk is configured to ignore fsync. `tree` is the pure model; `mount` serves the kernel's requests.
 
 mod file;
 mod mount;

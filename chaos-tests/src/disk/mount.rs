@@ -1,4 +1,4 @@
-//! The disk as the kernel sees it: FUSE requests answered from the tree, and the handle that makes the disk fail.
+//! Serves FUSE requests from the tree, and provides the handle that injects faults.
 
 use std::{
     ffi::OsStr,

@@ -1,4 +1,4 @@
-//! Files, folders and links by number; every folder has the entries that are seen and those that the disk surely has.
+//! Files, directories and symlinks by inode number. A directory has visible entries and durable entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

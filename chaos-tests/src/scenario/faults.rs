@@ -1,4 +1,4 @@
-//! What can go wrong.
+//! The faults that a scenario can inject.
 
 use std::{fmt, time::Duration};
 

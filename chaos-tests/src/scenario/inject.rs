@@ -1,4 +1,4 @@
-//! Makes things go wrong, and right again.
+//! Injects faults and reverts them.
 
 use std::{process::Command, time::Duration};
 

@@ -1,8 +1,7 @@
-//! A scenario is a workload and faults, as data; a seed makes it a schedule, and the same seed makes the same one.
+//! Chaos scenarios: a workload and a set of faults, from which a seed derives a reproducible schedule.
 //!
-//! In: a cluster that runs. Out: a timeline that a person can read, and findings, none meaning that the cluster kept its
-//! word. `faults` says what can go wrong, `list` what is tried, `schedule` when, `inject` does it, `run` puts load, faults
-//! and checkers together.
+//! A run on a live cluster yields a timeline and a list of violations. `faults` defines the faults, `list` the scenarios and
+//! `schedule` their timing; `inject` applies them, and `run` combines load, faults and checkers.
 
 pub mod faults;
 pub mod inject;

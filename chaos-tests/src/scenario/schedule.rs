@@ -1,4 +1,4 @@
-//! When what goes wrong where: pure, from a scenario, a cluster's nodes and a seed.
+//! Derives the time and target of each fault from a scenario, the cluster's nodes and a seed. Pure.
 
 use std::time::Duration;
 

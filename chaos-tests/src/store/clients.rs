@@ -1,4 +1,4 @@
-//! Clients over gRPC, each of one member: callers, a holder of leases, and one that reads the past and compacts it.
+//! gRPC clients, each bound to one member: key-value callers, a lease holder, and one that reads old revisions and compacts.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 

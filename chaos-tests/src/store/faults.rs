@@ -1,4 +1,4 @@
-//! What goes wrong with whom: pure, from a seed.
+//! Derives the faults and their target members from a seed. Pure.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Three processes of `kontiki store`, each on a disk that loses what was not synced and in a network namespace of its own.
+//! Three `kontiki store` processes under faults, each with its own network namespace and a disk that loses unsynced data.
 //!
-//! In: the binary, and faults that follow from a seed. Out: what the checks of the store's simulation (`kontiki_judge`) find in
-//! all that clients were told over gRPC. `clients` ask and keep `records`; `faults` says what goes wrong, `run` makes it so.
-//! Invariant: nothing is judged by how long it took, and a run goes on until each fault has had its effect.
+//! `clients` send gRPC requests and keep `records`, `faults` derives the faults from a seed, and `run` injects them. The checkers
+//! of the store's simulation (`kontiki_judge`) then validate every response.
+//! Invariant: no check depends on timing, and a run continues until each fault has taken effect.
 
 mod clients;
 pub mod faults;

@@ -1,4 +1,4 @@
-//! Network namespaces on one bridge. They have no names: they go with the test, however it ends.
+//! Network namespaces on one bridge. They are anonymous, so they disappear with the test however it ends.
 
 use std::{ffi::OsStr, fs::File, os::fd::AsRawFd, process::Command};
 

@@ -1,4 +1,4 @@
-//! All that clients were told, and its judgement.
+//! The history of all client responses, and its validation.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! A run: clients begin, one fault follows the other, the members agree, the records are judged.
+//! One run: start the clients, inject the faults in turn, wait for the members to converge, and validate the history.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

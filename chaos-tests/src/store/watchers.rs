@@ -1,4 +1,4 @@
-//! Watchers over gRPC. They go from member to member, also to one that is behind, and resume where they were told that they are.
+//! gRPC watchers. They move between members, including lagging ones, and resume from the last revision that they received.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Jobs of one pod each, asked for again and again: whoever acts twice makes a second pod.
+//! Keeps creating single-pod Jobs. A controller that acts twice creates a second pod.
 
 use std::time::Duration;
 

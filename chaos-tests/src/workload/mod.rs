@@ -1,4 +1,4 @@
-//! Load while faults happen; each keeps a record that the checkers read, and judges nothing itself.
+//! Load generators that run during faults. Each records a history for the checkers and validates nothing itself.
 
 pub mod jobs;
 pub mod requests;

@@ -1,4 +1,4 @@
-//! HTTP requests to a Service from a node's own network, one connection each, no retries.
+//! HTTP requests to a Service from a node's network namespace, with one connection each and no retries.
 
 use std::{
     io::{Read, Write},

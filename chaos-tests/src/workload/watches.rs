@@ -1,4 +1,4 @@
-//! A watch that goes on where it was after each broken connection, as every client's does.
+//! A watch that resumes from its last resourceVersion after a broken connection, as clients do.
 
 use std::time::Duration;
 

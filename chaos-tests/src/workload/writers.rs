@@ -1,4 +1,4 @@
-//! Clients that create objects and update others, and note each answer; an answer that does not come says nothing.
+//! Clients that create and update objects and record each response. Without a response, a write's outcome is unknown.
 
 use std::time::Duration;
 

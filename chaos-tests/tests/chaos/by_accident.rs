@@ -1,4 +1,4 @@
-//! What happens to a cluster by accident: its port is taken, its program is replaced while it runs, by another version in the end.
+//! Accidents on the host: the cluster's port is in use, or its executable is replaced while it runs, finally by another version.
 
 use std::{fs::OpenOptions, io::Write, net::TcpListener, path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! What people have for the hand: a cluster by kind's configuration, its status, its logs, completion.
+//! Interactive commands: `up` with a kind configuration, `status`, `logs` and shell completion.
 
 use std::{net::TcpStream, time::Duration};
 

@@ -1,4 +1,4 @@
-//! One member of the store on a disk whose power fails.
+//! A single store member on a disk that loses power.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 

@@ -1,4 +1,4 @@
-//! A cluster whose store is lost, and made anew from a snapshot.
+//! A cluster that loses its store and is restored from a snapshot.
 
 use std::{process::Command, time::Duration};
 

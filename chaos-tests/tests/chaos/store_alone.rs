@@ -1,4 +1,4 @@
-//! Three processes of the store under faults, judged by the checks of its simulation.
+//! Three store processes under faults, validated by the checkers of the store's simulation.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Clients that people bring beside kubectl: Helm, and the Python library.
+//! Clients other than kubectl: Helm and the Python library.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! Containers as they are known from other runtimes: what images and manifests that were made for those rely on.
+//! Container behaviour that images and manifests written for other runtimes rely on.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};

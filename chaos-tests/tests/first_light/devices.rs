@@ -1,4 +1,4 @@
-//! Devices that a vendor's programs bring to containers.
+//! Device plugins and DRA drivers.
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{

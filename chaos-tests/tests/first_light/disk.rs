@@ -1,4 +1,4 @@
-//! The disk: what `kill -9` cannot show, because the page cache survives it.
+//! Durability across power failures, which `kill -9` cannot test because the page cache survives it.
 
 use std::{
     fs::File,

@@ -1,4 +1,4 @@
-//! What extends the API, as users see it: custom resources that own and are owned, figures without a metrics server.
+//! API extensions: custom resources as owners and dependents, and resource metrics without metrics-server.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Moments at which etcd's robustness suite ends a member.
+//! The failpoints at which etcd's robustness suite kills a member.
 
 use std::{
     io::{Read, Write},

@@ -1,4 +1,4 @@
-//! What a kubelet does of its own accord: logs, seccomp, pods that end before their node.
+//! Kubelet features: logs, seccomp and graceful node shutdown.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! What dashboards and alerts made for Kubernetes ask for, under its names.
+//! The metrics that Kubernetes dashboards and alerts query, under their upstream names.
 
 use anyhow::{Result, ensure};
 

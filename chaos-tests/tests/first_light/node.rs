@@ -1,4 +1,4 @@
-//! What a node does for its pods: volumes that change, sessions of every kind, other resources while a pod runs.
+//! Node features for pods: volume updates, streaming sessions and in-place resize.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},

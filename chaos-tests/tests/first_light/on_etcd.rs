@@ -1,4 +1,4 @@
-//! One API server alone, on three members of a real etcd.
+//! A standalone API server on a real three-member etcd.
 
 use std::{path::Path, process::Command, time::Duration};
 

@@ -1,4 +1,4 @@
-//! An operator as people write them with kube-rs: informers, server-side apply, and an election between its instances.
+//! A typical kube-rs operator: informers, server-side apply and leader election.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

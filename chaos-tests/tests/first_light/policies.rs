@@ -1,4 +1,4 @@
-//! Network policies as users see them: who gets an answer, and who does not.
+//! NetworkPolicies: which connections are allowed and which are denied.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};

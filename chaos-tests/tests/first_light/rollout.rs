@@ -1,4 +1,4 @@
-//! Changes under load: a new image while clients ask, and a node that is emptied within a budget.
+//! Disruptions under load: a rolling update, and a node drain within a PodDisruptionBudget.
 
 use std::{net::SocketAddr, time::Duration};
 

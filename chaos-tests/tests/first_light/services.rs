@@ -1,4 +1,4 @@
-//! Services, names and scheduling as users see them: what the pure tests of proxy and scheduler say holds in a cluster.
+//! Services, DNS and scheduling in a real cluster, confirming the unit tests of the proxy and the scheduler.
 
 use std::collections::BTreeSet;
 

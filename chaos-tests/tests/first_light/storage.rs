@@ -1,4 +1,4 @@
-//! Volumes of a storage driver, which comes, attaches, mounts and goes.
+//! The lifecycle of CSI volumes: driver registration, attach, mount and removal.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl, storage_driver::StorageDriver};

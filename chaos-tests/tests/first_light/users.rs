@@ -1,4 +1,4 @@
-//! Pods with users of their own, and with resources that their containers share.
+//! Pods with user namespaces, and pod-level resources.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 

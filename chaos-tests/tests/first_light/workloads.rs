@@ -1,4 +1,4 @@
-//! Workloads beyond Deployments, as a user's kubectl sees them: sets, jobs, schedules, budgets, rollbacks.
+//! StatefulSets, DaemonSets, Jobs, CronJobs, PodDisruptionBudgets and rollbacks, through kubectl.
 
 use std::path::PathBuf;
 
