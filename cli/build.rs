@@ -1,4 +1,4 @@
-//! Makes the shim part of the binary: takes the program that `KONTIKI_SHIM` names, else builds it.
+//! Embeds the shim executable: the one that `KONTIKI_SHIM` names, or else a fresh build.
 
 use std::{
     env,
@@ -9,7 +9,7 @@ use std::{
 fn main() {
     println!("cargo::rerun-if-env-changed=KONTIKI_SHIM");
     let shim = env::var_os("KONTIKI_SHIM").map_or_else(build, PathBuf::from);
-    assert!(shim.is_file(), "{} is no file; KONTIKI_SHIM must name the shim's program", shim.display());
+    assert!(shim.is_file(), "{} is not a file; KONTIKI_SHIM must name the shim executable", shim.display());
     println!("cargo::rerun-if-changed={}", shim.display());
     println!("cargo::rustc-env=KONTIKI_SHIM_FILE={}", shim.display());
 }

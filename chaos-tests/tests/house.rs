@@ -38,7 +38,7 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 17] = [
+const ARROWS: [(&str, &[&str]); 18] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
@@ -53,7 +53,8 @@ const ARROWS: [(&str, &[&str]); 17] = [
     ("kubelet", &["proto", "metrics", "api", "client", "shim"]),
     ("shim", &[]),
     ("deploy", &["api", "client", "kubelet"]),
-    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"]),
+    ("node", &["metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"]),
+    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node"]),
     ("load", &["proto", "api", "client"]),
     ("chaos-tests", &["proto", "judge"]),
 ];

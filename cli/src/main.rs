@@ -1,23 +1,18 @@
-//! The `kontiki` binary: subcommands and nothing else.
+//! The `kontiki` binary: process setup and dispatch to the subcommands.
 
-mod admission;
-mod api_server;
-mod authorization;
-mod choices;
+mod allocator;
+mod api_flags;
+mod code_pages;
 mod commands;
+mod config_file;
 mod flags;
-mod heap;
-mod in_process;
-mod init_daemon;
-mod openid;
-mod settings;
-mod shim;
-mod text;
-mod webhooks;
+#[cfg(test)]
+mod reference;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use kontiki_deploy::output;
 use kontiki_kubelet::open_files;
 use nix::sys::signal::SigSet;
 
@@ -35,42 +30,42 @@ struct Cli {
 enum Command {
     /// Start a highly available cluster on this machine and make it kubectl's current context
     Up(commands::up::Arguments),
-    /// Stop a cluster on this machine and remove everything that it left
+    /// Stop a local cluster and delete its data
     Down(commands::down::Arguments),
-    /// List the clusters on this machine
+    /// List the local clusters
     List,
-    /// Say what is wrong with a cluster on this machine, and what to do
+    /// Show a local cluster's health, with a remedy for each problem
     Status(commands::status::Arguments),
-    /// Print what the processes of a node of a cluster on this machine say
+    /// Print the server and agent logs of a local cluster's node
     Logs(commands::logs::Arguments),
-    /// Run one control-plane node: store, API server, controllers and scheduler
+    /// Run a control-plane node: store, API server, controllers and scheduler
     #[command(args_override_self = true, next_line_help = true)]
     Server(Box<commands::server::Arguments>),
-    /// Run one node: kubelet, service proxy and DNS
+    /// Run a worker node: kubelet, service proxy and DNS
     #[command(args_override_self = true, next_line_help = true)]
     Agent(Box<commands::agent::Arguments>),
-    /// Run one API server on an etcd, with kube-apiserver's flags
+    /// Run a standalone API server on etcd or `kontiki store`, with kube-apiserver's flags
     Apiserver(commands::apiserver::Arguments),
-    /// Run one member of a store that speaks etcd's API, with etcd's flags
+    /// Run a member of an etcd-compatible store, with etcd's flags
     Store(commands::store::Arguments),
-    /// Save, look into and restore snapshots of a store
+    /// Save, inspect and restore store snapshots
     Snapshot(commands::snapshot::Arguments),
-    /// Images on the nodes
+    /// Manage the container images on nodes
     Image(commands::image::Arguments),
-    /// Stop, kill, crash, pause or isolate a node of a cluster on this machine, and the way back
+    /// Stop, kill, crash, pause or isolate a node of a local cluster, or undo that
     Node(commands::node::Trouble),
-    /// Make trouble for a cluster on this machine by plan, and see whether it keeps its word
+    /// Run a fault-injection scenario against a local cluster and check its guarantees
     #[command(subcommand)]
     Chaos(commands::chaos::Command),
-    /// Print a script with which a shell completes these commands
+    /// Print a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Watch over the nodes of a cluster on this machine
+    /// Supervise the nodes of a local cluster
     #[command(hide = true)]
     Supervise(commands::supervise::Arguments),
-    /// Make a node's namespaces and start its init
+    /// Create a node's namespaces and start its init
     #[command(hide = true)]
     NodeLaunch(commands::node::Launch),
     /// Run as the init of a node
@@ -79,7 +74,7 @@ enum Command {
 }
 
 impl Command {
-    fn lives_long(&self) -> bool {
+    fn is_daemon(&self) -> bool {
         matches!(self, Self::Server(_) | Self::Agent(_) | Self::Apiserver(_) | Self::Store(_))
     }
 }
@@ -87,36 +82,35 @@ impl Command {
 fn main() -> ExitCode {
     // A process inherits what its parent holds back: a node's init reads SIGTERM in its own way, and its parts would never hear it.
     if let Err(error) = SigSet::empty().thread_set_mask() {
-        return fail(&anyhow::anyhow!("cannot hear signals: {error}"));
+        return fail(&anyhow::anyhow!("cannot unblock signals: {error}"));
     }
-    heap::keep_little();
+    allocator::purge_immediately();
     kontiki_metrics::count_tasks_by(tasks);
-    end_when_nobody_reads();
     // One crypto provider everywhere, also in libraries that ask for the process's own.
     if rustls::crypto::ring::default_provider().install_default().is_err() {
-        return fail(&anyhow::anyhow!("a crypto provider is installed already"));
+        return fail(&anyhow::anyhow!("a crypto provider is already installed"));
     }
     if commands::store::is_called_etcd(std::env::args_os().next().as_deref()) {
-        text::keep_little();
-        serve_many();
+        code_pages::release_periodically();
+        raise_open_file_limit();
         let arguments: Vec<String> = std::env::args().skip(1).collect();
         return commands::store::start(&arguments, true).unwrap_or_else(|error| fail(&error));
     }
-    let arguments = match settings::expand(std::env::args_os().collect()) {
+    let arguments = match config_file::expand(std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => return fail(&error),
     };
     let matches = Cli::command().get_matches_from(arguments);
-    let given = || settings::told(&Cli::command(), &matches);
+    let given = || config_file::flag_values(&Cli::command(), &matches);
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
-    if command.lives_long() {
-        text::keep_little();
+    if command.is_daemon() {
+        code_pages::release_periodically();
     }
-    if command.lives_long() || matches!(command, Command::Supervise(_)) {
-        serve_many();
+    if command.is_daemon() || matches!(command, Command::Supervise(_)) {
+        raise_open_file_limit();
     }
     if matches!(command, Command::Server(_) | Command::Apiserver(_)) {
-        heap::keep_for_a_moment();
+        allocator::purge_after_delay();
     }
     let result = match command {
         Command::Up(arguments) => commands::up::run(&arguments).map(|()| ExitCode::SUCCESS),
@@ -127,10 +121,9 @@ fn main() -> ExitCode {
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kontiki", &mut script);
-            print!("{}", String::from_utf8_lossy(&script));
-            Ok(ExitCode::SUCCESS)
+            output::write(&script).map(|()| ExitCode::SUCCESS)
         }
-        Command::Server(arguments) => commands::server::run(*arguments, given()).map(|()| ExitCode::SUCCESS),
+        Command::Server(arguments) => commands::server::run(&arguments, given()).map(|()| ExitCode::SUCCESS),
         Command::Agent(arguments) => commands::agent::run(*arguments, given()).map(|()| ExitCode::SUCCESS),
         Command::Apiserver(arguments) => commands::apiserver::run(&arguments),
         Command::Store(arguments) => commands::store::run(&arguments),
@@ -147,10 +140,10 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|error| fail(&error))
 }
 
-/// Makes room for more connections than the usual thousand.
-fn serve_many() {
+/// The usual soft limit of 1,024 descriptors is too low for a server.
+fn raise_open_file_limit() {
     if let Err(error) = open_files::raise() {
-        eprintln!("kontiki: no more files than before may be open: {error}");
+        eprintln!("kontiki: cannot raise the limit on open files: {error}");
     }
 }
 
@@ -161,19 +154,10 @@ fn tasks() -> kontiki_metrics::Tasks {
     kontiki_metrics::Tasks { alive: metrics.num_alive_tasks(), workers: metrics.num_workers() }
 }
 
-/// A command whose reader has heard enough, such as `head`, ends; printing to nobody would be a panic.
-fn end_when_nobody_reads() {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        let is_unread = |why: &str| why.starts_with("failed printing to stdout: Broken pipe");
-        if panic.payload_as_str().is_some_and(is_unread) {
-            std::process::exit(0);
-        }
-        usual(panic);
-    }));
-}
-
 fn fail(error: &anyhow::Error) -> ExitCode {
+    if output::is_closed(error) {
+        return ExitCode::SUCCESS;
+    }
     eprintln!("kontiki: {error:#}");
     ExitCode::FAILURE
 }

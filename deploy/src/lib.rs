@@ -12,5 +12,6 @@ pub mod files;
 pub mod kind_config;
 pub mod kubeconfig;
 pub mod local;
+pub mod output;
 pub mod pki;
 pub mod shape;

@@ -1,4 +1,4 @@
-//! One file a subcommand: its flags, and the few lines that hand them to the crate that does it.
+//! One module for each subcommand, with its flags and output, and the process setup that they share.
 
 pub mod agent;
 pub mod apiserver;
@@ -31,14 +31,6 @@ fn start_logging() {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
 }
 
-/// Keeps other users of the machine from a folder: the objects of a cluster lie there, and what containers write.
-fn keep_private(folder: &std::path::Path) {
-    use std::os::unix::fs::PermissionsExt;
-    if let Err(error) = std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700)) {
-        tracing::warn!(folder = %folder.display(), %error, "other users of this machine may read what lies here");
-    }
-}
-
 /// A token that is cancelled by SIGTERM or SIGINT.
 fn until_signal() -> Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
@@ -58,13 +50,13 @@ fn until_signal() -> Result<CancellationToken> {
 
 /// The runtime of everything but consensus, which has its own.
 fn runtime() -> Result<Runtime> {
-    build(Builder::new_multi_thread().on_thread_park(crate::heap::give_back))
+    build(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
 }
 
 /// The same for servers of the store or the API, which do the more at once the more requests have gathered.
 fn server_runtime() -> Result<Runtime> {
     let before_rest = || {
-        crate::heap::give_back();
+        crate::allocator::release_free_memory();
         scheduling::reconsider();
     };
     build(Builder::new_multi_thread().on_thread_start(scheduling::reconsider).on_thread_park(before_rest))

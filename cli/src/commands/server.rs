@@ -1,150 +1,145 @@
-//! `kontiki server`: one member of the store with an API server beside it.
+//! `kontiki server`: the flags of a control-plane node, and their translation to [`server::Options`].
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use kontiki_apiserver::{
     Settings,
     addresses::ServiceNetworks,
     audit,
     auth::{front_proxy::UserHeaders, user::Anonymous},
-    component::Component,
     server::Entrances,
-    service,
 };
-use kontiki_controllers::node_ipam;
-use kontiki_store::{ClusterState, Options as StoreOptions, Service, TlsFiles};
-use prometheus_client::registry::Registry;
-use tokio_util::sync::CancellationToken;
+use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
+use kontiki_node::{
+    api_server::{self, Audit, Signing},
+    server::{self, ControllerOptions},
+};
+use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
 
 use crate::{
-    admission,
-    api_server::{Audit, Plan, Signing},
-    authorization, choices, in_process, openid, webhooks,
+    api_flags::{admission, authorization, general, oidc, webhooks},
+    config_file::ConfigFlag,
 };
-
-/// Port of Kubernetes' kube-controller-manager.
-const CONTROLLERS_PORT: u16 = 10257;
-/// Port of Kubernetes' kube-scheduler.
-const SCHEDULER_PORT: u16 = 10259;
 
 /// Flags; each is also an environment variable and a key of the file that `--config` names.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Name of this member
+    #[command(flatten)]
+    _config: ConfigFlag,
+    /// Name of this store member
     #[arg(long, env = "KONTIKI_SERVER_NAME")]
     name: String,
-    /// Folder for the store's data
+    /// Directory for the store's data
     #[arg(long, env = "KONTIKI_DATA_DIR")]
     data_dir: PathBuf,
-    /// Address that clients and peers reach this server at
+    /// IP address at which clients and peers reach this server
     #[arg(long, env = "KONTIKI_ADVERTISE_ADDRESS")]
     advertise_address: IpAddr,
-    /// Port of the API
+    /// Port of the Kubernetes API
     #[arg(long, default_value_t = 6443, env = "KONTIKI_SECURE_PORT")]
     secure_port: u16,
-    /// Socket in a file in which whoever has accepted a client's connection hands it over
+    /// Unix socket over which a local proxy passes accepted client connections; `kontiki up` sets it
     #[arg(long, env = "KONTIKI_HANDOVER_SOCKET")]
     handover_socket: Option<PathBuf>,
-    /// Port of the store for clients
+    /// The store's client port
     #[arg(long, default_value_t = 2379, env = "KONTIKI_STORE_CLIENT_PORT")]
     store_client_port: u16,
-    /// Port of the store for its peers
+    /// The store's peer port
     #[arg(long, default_value_t = 2380, env = "KONTIKI_STORE_PEER_PORT")]
     store_peer_port: u16,
-    /// Every member as NAME=URL, separated by commas
+    /// All members as NAME=PEER_URL, comma-separated
     #[arg(long, env = "KONTIKI_INITIAL_CLUSTER")]
     initial_cluster: String,
-    /// new, or existing for a member that was added to a running store, such as one that had lost its disk
+    /// `new`, or `existing` for a member that was added to a running cluster, such as a replacement after a lost disk
     #[arg(long, default_value = "new", value_parser = ["new", "existing"], env = "KONTIKI_INITIAL_CLUSTER_STATE")]
     initial_cluster_state: String,
-    /// Authority of the store's members and clients
+    /// CA certificate of the store's members and clients
     #[arg(long, env = "KONTIKI_STORE_CA_FILE")]
     store_ca_file: PathBuf,
-    /// Certificate of this member
+    /// This member's client and serving certificate
     #[arg(long, env = "KONTIKI_STORE_CERT_FILE")]
     store_cert_file: PathBuf,
-    /// Key of this member
+    /// Private key for --store-cert-file
     #[arg(long, env = "KONTIKI_STORE_KEY_FILE")]
     store_key_file: PathBuf,
-    /// Authority of the API's clients
+    /// CA certificate that verifies API clients and kubelets; also published to pods as the cluster's CA
     #[arg(long, env = "KONTIKI_CLIENT_CA_FILE")]
     client_ca_file: PathBuf,
-    /// Certificate of the API server
+    /// The API server's serving certificate
     #[arg(long, env = "KONTIKI_TLS_CERT_FILE")]
     tls_cert_file: PathBuf,
-    /// Key of the API server
+    /// Private key for --tls-cert-file
     #[arg(long, env = "KONTIKI_TLS_PRIVATE_KEY_FILE")]
     tls_private_key_file: PathBuf,
-    /// Key that signs service-account tokens
+    /// Private key that signs ServiceAccount tokens
     #[arg(long, env = "KONTIKI_SERVICE_ACCOUNT_SIGNING_KEY_FILE")]
     service_account_signing_key_file: PathBuf,
-    /// Further keys, public or private, separated by commas: tokens that they have signed are believed as well. To change the key,
-    /// name the new one here on every server first, and the old one here for as long as its tokens live
+    /// Additional public or private keys that verify ServiceAccount tokens, comma-separated. To rotate the signing key, first add
+    /// the new key here on every server, and keep the old one here until its tokens have expired
     #[arg(long, value_delimiter = ',', env = "KONTIKI_SERVICE_ACCOUNT_KEY_FILE")]
     service_account_key_file: Vec<PathBuf>,
-    /// Certificate that this server shows to kubelets
+    /// Client certificate for requests to kubelets
     #[arg(long, env = "KONTIKI_KUBELET_CLIENT_CERTIFICATE_FILE")]
     kubelet_client_certificate_file: PathBuf,
-    /// Its key
+    /// Private key for --kubelet-client-certificate-file
     #[arg(long, env = "KONTIKI_KUBELET_CLIENT_KEY_FILE")]
     kubelet_client_key_file: PathBuf,
-    /// Certificate that this server shows to aggregated API servers
+    /// Client certificate for requests to aggregated API servers
     #[arg(long, requires = "proxy_client_key_file", env = "KONTIKI_PROXY_CLIENT_CERT_FILE")]
     proxy_client_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key for --proxy-client-cert-file
     #[arg(long, requires = "proxy_client_cert_file", env = "KONTIKI_PROXY_CLIENT_KEY_FILE")]
     proxy_client_key_file: Option<PathBuf>,
-    /// Authority of front proxies: whom it has signed may name users in headers, to this server and to aggregated ones
+    /// CA certificate of front proxies, which may identify users in request headers to this server and to aggregated ones
     #[arg(long, env = "KONTIKI_REQUESTHEADER_CLIENT_CA_FILE")]
     requestheader_client_ca_file: Option<PathBuf>,
-    /// Common names of front proxies that are believed, separated by commas; any, where it is empty
+    /// Common names of trusted front proxies, comma-separated; empty allows any
     #[arg(long, default_value = "front-proxy-client", env = "KONTIKI_REQUESTHEADER_ALLOWED_NAMES")]
     requestheader_allowed_names: String,
-    /// Headers that a user's name stands in, separated by commas
+    /// Request headers that carry the user name, comma-separated
     #[arg(long, default_value = "X-Remote-User", env = "KONTIKI_REQUESTHEADER_USERNAME_HEADERS")]
     requestheader_username_headers: String,
-    /// Headers that a user's UID stands in
+    /// Request headers that carry the user's UID, comma-separated
     #[arg(long, default_value = "X-Remote-Uid", env = "KONTIKI_REQUESTHEADER_UID_HEADERS")]
     requestheader_uid_headers: String,
-    /// Headers that a user's groups stand in
+    /// Request headers that carry the user's groups, comma-separated
     #[arg(long, default_value = "X-Remote-Group", env = "KONTIKI_REQUESTHEADER_GROUP_HEADERS")]
     requestheader_group_headers: String,
-    /// What headers begin with that further facts about a user stand in
+    /// Prefix of the request headers that carry a user's extra attributes
     #[arg(long, default_value = "X-Remote-Extra-", env = "KONTIKI_REQUESTHEADER_EXTRA_HEADERS_PREFIX")]
     requestheader_extra_headers_prefix: String,
     #[command(flatten)]
-    openid: openid::Arguments,
+    oidc: oidc::Arguments,
     #[command(flatten)]
     admission: admission::Arguments,
     #[command(flatten)]
-    choices: choices::Arguments,
-    /// Certificate of the authority that signs what CertificateSigningRequests ask for
+    general: general::Arguments,
+    /// CA certificate that signs approved CertificateSigningRequests
     #[arg(long, requires = "cluster_signing_key_file", env = "KONTIKI_CLUSTER_SIGNING_CERT_FILE")]
     cluster_signing_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key for --cluster-signing-cert-file
     #[arg(long, requires = "cluster_signing_cert_file", env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE")]
     cluster_signing_key_file: Option<PathBuf>,
     #[command(flatten)]
     webhooks: webhooks::Arguments,
     #[command(flatten)]
     authorization: authorization::Arguments,
-    /// What is recorded in the audit log: a Policy of audit.k8s.io/v1
+    /// Path to an audit Policy (audit.k8s.io/v1)
     #[arg(long, env = "KONTIKI_AUDIT_POLICY_FILE")]
     audit_policy_file: Option<PathBuf>,
-    /// Where it is recorded: lines of JSON
+    /// File to write audit events to, as JSON lines
     #[arg(long, requires = "audit_policy_file", env = "KONTIKI_AUDIT_LOG_PATH")]
     audit_log_path: Option<PathBuf>,
-    /// How objects lie in the store: an EncryptionConfiguration of apiserver.config.k8s.io/v1
+    /// Encryption at rest: path to an EncryptionConfiguration (apiserver.config.k8s.io/v1)
     #[arg(long, env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG")]
     encryption_provider_config: Option<PathBuf>,
-    /// Read that file again when it changes
+    /// Reload the EncryptionConfiguration when it changes
     #[arg(
         long,
         num_args = 0..=1,
@@ -155,40 +150,40 @@ pub struct Arguments {
         env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG_AUTOMATIC_RELOAD"
     )]
     encryption_provider_config_automatic_reload: bool,
-    /// Networks of pods: one, or one of each family, IPv4 first, separated by a comma
+    /// Pod CIDR, or IPV4_CIDR,IPV6_CIDR for dual-stack
     #[arg(long, default_value = "10.244.0.0/16", env = "KONTIKI_CLUSTER_CIDR")]
     cluster_cidr: String,
-    /// Length of the prefix of each node's part of the IPv4 network
+    /// Prefix length of each node's IPv4 pod CIDR
     #[arg(long, visible_alias = "node-cidr-mask-size-ipv4", default_value_t = 24, env = "KONTIKI_NODE_CIDR_MASK_SIZE")]
     node_cidr_mask_size: u8,
-    /// Length of the prefix of each node's part of the IPv6 network
+    /// Prefix length of each node's IPv6 pod CIDR
     #[arg(long, default_value_t = 64, env = "KONTIKI_NODE_CIDR_MASK_SIZE_IPV6")]
     node_cidr_mask_size_ipv6: u8,
-    /// Seconds that a node may be silent before it counts as not ready
+    /// Seconds without a heartbeat after which a node is marked not ready
     #[arg(long, default_value_t = 50, env = "KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS")]
     node_monitor_grace_period_seconds: u64,
-    /// Nodes of a zone whose pods are driven away in a second once they are not ready; none where 0
+    /// Failed nodes per second and zone whose pods are evicted; 0 disables eviction
     #[arg(long, default_value_t = 0.1, env = "KONTIKI_NODE_EVICTION_RATE")]
     node_eviction_rate: f64,
-    /// The same in a large zone of which much is not ready
+    /// Replaces --node-eviction-rate in a large, unhealthy zone
     #[arg(long, default_value_t = 0.01, env = "KONTIKI_SECONDARY_NODE_EVICTION_RATE")]
     secondary_node_eviction_rate: f64,
-    /// Part of a zone that has to be not ready for that, from 0 to 1
+    /// Fraction of not-ready nodes at which a zone is unhealthy, from 0 to 1
     #[arg(long, default_value_t = 0.55, env = "KONTIKI_UNHEALTHY_ZONE_THRESHOLD")]
     unhealthy_zone_threshold: f64,
-    /// Nodes that a zone has at most without being large: there nobody is driven away then
+    /// Number of nodes above which a zone is large; eviction stops in an unhealthy zone that is not large
     #[arg(long, default_value_t = 50, env = "KONTIKI_LARGE_CLUSTER_SIZE_THRESHOLD")]
     large_cluster_size_threshold: usize,
-    /// Hours that a token in a Secret that nobody has asked for may lie unused
+    /// Hours that an auto-generated legacy ServiceAccount token Secret may stay unused before it is cleaned up
     #[arg(long, default_value_t = 8760, env = "KONTIKI_LEGACY_SERVICE_ACCOUNT_TOKEN_CLEAN_UP_PERIOD_HOURS")]
     legacy_service_account_token_clean_up_period_hours: u64,
-    /// Networks of Services: one, or two of different families separated by a comma; the first one's is the default
+    /// Service CIDR, or one for each IP family, comma-separated; the first is the default family
     #[arg(long, default_value = "10.96.0.0/16", env = "KONTIKI_SERVICE_CLUSTER_IP_RANGE")]
     service_cluster_ip_range: String,
-    /// Domain of the cluster's names
+    /// DNS suffix of Services and pods
     #[arg(long, default_value = "cluster.local", env = "KONTIKI_CLUSTER_DOMAIN")]
     cluster_domain: String,
-    /// Let nodes join with tokens in Secrets of kube-system
+    /// Authenticate bootstrap tokens, which are stored as Secrets in kube-system
     #[arg(
         long,
         num_args = 0..=1,
@@ -200,58 +195,42 @@ pub struct Arguments {
     enable_bootstrap_token_auth: bool,
 }
 
-/// Serves until it is told to end.
-pub fn run(arguments: Arguments, flags: BTreeMap<String, String>) -> Result<()> {
+/// Runs the server until SIGTERM or SIGINT.
+pub fn run(arguments: &Arguments, flags: BTreeMap<String, String>) -> Result<()> {
     super::start_logging();
-    let networks = ServiceNetworks::parse(&arguments.service_cluster_ip_range, arguments.advertise_address);
-    super::server_runtime()?.block_on(serve(arguments, flags, networks.map_err(anyhow::Error::msg)?))
+    super::server_runtime()?.block_on(async {
+        let cancel = super::until_signal()?;
+        let options = server::Options {
+            api_server: api_server_options(arguments, flags)?,
+            store: store_options(arguments)?,
+            controllers: controller_options(arguments)?,
+        };
+        server::run(options, cancel).await
+    })
 }
 
-async fn serve(arguments: Arguments, flags: BTreeMap<String, String>, service_networks: ServiceNetworks) -> Result<()> {
-    let cancel = super::until_signal()?;
-    let mut plan = plan(&arguments, service_networks)?;
-    plan.settings.flags = flags;
-    plan.settings.bootstrap_tokens = arguments.enable_bootstrap_token_auth;
-    let users = arguments.openid.clone().users(&plan.issuer).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
-    (plan.settings.issuers, plan.settings.issuers_file) = (users.issuers, users.file);
-    plan.settings.anonymous = users.anonymous.unwrap_or(Anonymous::Everywhere);
-    arguments.webhooks.settle_tokens(&mut plan.settings).map_err(anyhow::Error::msg)?;
-    plan.settings.authorities = arguments.authorization.after_own_rules().map_err(anyhow::Error::msg)?;
-    for settled in [arguments.admission.clone().settle(&mut plan.settings), arguments.choices.clone().settle(&mut plan.settings)]
-    {
-        settled.map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
-    }
-    let server = plan.prepare()?;
-    let store = Service::start(store_options(&arguments)?).await.context("start the store")?;
-    super::keep_private(&arguments.data_dir);
-    if store.is_restored() {
-        tokio::select! {
-            ready = store.ready() => ready.context("the store's member has failed")?,
-            () = cancel.cancelled() => {}
-        }
-    }
-    let mut metrics = Registry::default();
-    store.register_metrics(&mut metrics);
-    kontiki_controllers::metrics::register(&mut metrics);
-    kontiki_scheduler::metrics::register(&mut metrics);
-    kontiki_client::metrics::register(&mut metrics);
-    let server = server.start(Arc::new(store.clone()), metrics, &cancel).await?;
-    start_components(&arguments, &server.handle, &cancel)?;
-    let served = tokio::select! {
-        served = server.serve(&cancel) => served,
-        // Whoever watches over this process starts it again.
-        () = store.failed() => Err(anyhow::anyhow!("the store's member has failed")),
-        () = store.removed() => {
-            tracing::warn!("this member was removed from the store for good: this server has nothing to serve any more");
-            Ok(())
-        }
+fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>) -> Result<Settings> {
+    let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
+    let users = arguments.oidc.clone().users(issuer).map_err(joined)?;
+    let mut settings = Settings {
+        flags,
+        bootstrap_tokens: arguments.enable_bootstrap_token_auth,
+        issuers: users.issuers,
+        issuers_file: users.file,
+        anonymous: users.anonymous.unwrap_or(Anonymous::Everywhere),
+        authorities: arguments.authorization.server_authorizers().map_err(anyhow::Error::msg)?,
+        ..Settings::default()
     };
-    cancel.cancel();
-    store.shutdown().await;
-    served
+    arguments.webhooks.apply_tokens(&mut settings).map_err(anyhow::Error::msg)?;
+    arguments.admission.clone().apply(&mut settings).map_err(joined)?;
+    arguments.general.clone().apply(&mut settings).map_err(joined)?;
+    Ok(settings)
 }
 
-fn plan(arguments: &Arguments, service_networks: ServiceNetworks) -> Result<Plan> {
+fn api_server_options(arguments: &Arguments, flags: BTreeMap<String, String>) -> Result<api_server::Options> {
+    let service_networks =
+        ServiceNetworks::parse(&arguments.service_cluster_ip_range, arguments.advertise_address).map_err(anyhow::Error::msg)?;
+    let issuer = format!("https://kubernetes.default.svc.{}", arguments.cluster_domain);
     let advertise = SocketAddr::from((arguments.advertise_address, arguments.secure_port));
     let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| certificate.clone().zip(key.clone());
     let headers = UserHeaders::parse(
@@ -260,31 +239,30 @@ fn plan(arguments: &Arguments, service_networks: ServiceNetworks) -> Result<Plan
         &arguments.requestheader_group_headers,
         &arguments.requestheader_extra_headers_prefix,
     );
-    let headers = headers.context("headers of front proxies")?;
+    let headers = headers.context("--requestheader-* flags")?;
     let webhook = arguments.webhooks.audit().map_err(anyhow::Error::msg)?;
     if arguments.audit_policy_file.is_some() && arguments.audit_log_path.is_none() && webhook.is_none() {
-        bail!("--audit-policy-file needs --audit-log-path or --audit-webhook-config-file: nothing says where events go");
+        bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file");
     }
     let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-    Ok(Plan {
+    Ok(api_server::Options {
         name: arguments.name.clone(),
         entrances: Entrances {
             address: advertise,
             handover: arguments.handover_socket.clone(),
-            components: components(arguments.advertise_address),
+            components: Vec::new(),
         },
         advertise,
         service_networks,
-        client_authority: Some(arguments.client_ca_file.clone()),
+        client_ca: Some(arguments.client_ca_file.clone()),
         certificate: (arguments.tls_cert_file.clone(), arguments.tls_private_key_file.clone()),
         named_certificates: Vec::new(),
-        issuer: format!("https://kubernetes.default.svc.{}", arguments.cluster_domain),
-        signing: Signing::Here {
+        signing: Signing::Local {
             key: arguments.service_account_signing_key_file.clone(),
             others: arguments.service_account_key_file.clone(),
         },
         kubelet_client: Some((arguments.kubelet_client_certificate_file.clone(), arguments.kubelet_client_key_file.clone())),
-        kubelet_authority: Some(arguments.client_ca_file.clone()),
+        kubelet_ca: Some(arguments.client_ca_file.clone()),
         proxy_client: pair(&arguments.proxy_client_cert_file, &arguments.proxy_client_key_file),
         front_proxy: arguments.requestheader_client_ca_file.clone().map(|authority| (authority, names, headers)),
         audit: arguments.audit_policy_file.clone().map(|policy| Audit {
@@ -296,64 +274,26 @@ fn plan(arguments: &Arguments, service_networks: ServiceNetworks) -> Result<Plan
             .encryption_provider_config
             .clone()
             .map(|path| (path, arguments.encryption_provider_config_automatic_reload)),
-        settings: Settings::default(),
+        settings: settings(arguments, &issuer, flags)?,
+        issuer,
     })
 }
 
-/// What is monitored apart from the API server in Kubernetes, at the ports where it is looked for.
-fn components(address: IpAddr) -> Vec<Component> {
-    let component = |port: u16, register: fn(&mut Registry)| {
-        let mut metrics = Registry::default();
-        register(&mut metrics);
-        kontiki_client::metrics::register(&mut metrics);
-        kontiki_metrics::process::register(&mut metrics);
-        Component::new((address, port).into(), metrics)
-    };
-    vec![
-        component(CONTROLLERS_PORT, kontiki_controllers::metrics::register),
-        component(SCHEDULER_PORT, kontiki_scheduler::metrics::register),
-    ]
-}
-
-/// Controllers and scheduler run on every server and act on the one that holds their Lease.
-fn start_components(arguments: &Arguments, handle: &service::Handle, cancel: &CancellationToken) -> Result<()> {
-    let identity = format!("{}_{}", arguments.name, uuid::Uuid::new_v4());
-    let authority = std::fs::read_to_string(&arguments.client_ca_file)
-        .with_context(|| format!("read {}", arguments.client_ca_file.display()))?;
-    let signer = match (&arguments.cluster_signing_cert_file, &arguments.cluster_signing_key_file) {
-        (Some(certificate), Some(key)) => {
-            let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-            let signer = kontiki_controllers::certificates::Signer::from_pem(&read(certificate)?, &read(key)?);
-            Some(Arc::new(signer.context("authority that signs certificates")?))
-        }
-        _ => None,
-    };
+fn controller_options(arguments: &Arguments) -> Result<ControllerOptions> {
     let masks = node_ipam::Masks { v4: arguments.node_cidr_mask_size, v6: arguments.node_cidr_mask_size_ipv6 };
-    let controllers = kontiki_controllers::Options {
-        signer,
-        client: in_process::client(handle, "system:kube-controller-manager"),
-        identity: identity.clone(),
-        root_ca: authority,
+    Ok(ControllerOptions {
+        root_ca: arguments.client_ca_file.clone(),
+        signing_ca: arguments.cluster_signing_cert_file.clone().zip(arguments.cluster_signing_key_file.clone()),
         pod_networks: node_ipam::networks(&arguments.cluster_cidr, masks).map_err(anyhow::Error::msg)?,
         legacy_token_clean_up_period: Duration::from_secs(arguments.legacy_service_account_token_clean_up_period_hours * 3600),
         node_monitor_grace_period: Duration::from_secs(arguments.node_monitor_grace_period_seconds),
-        eviction_rates: kontiki_controllers::node_lifecycle::Rates {
+        eviction_rates: Rates {
             node_eviction_rate: arguments.node_eviction_rate,
             secondary_node_eviction_rate: arguments.secondary_node_eviction_rate,
             unhealthy_zone_threshold: arguments.unhealthy_zone_threshold,
             large_cluster_size_threshold: arguments.large_cluster_size_threshold,
         },
-    };
-    let scheduler = kontiki_scheduler::Options::new(in_process::client(handle, "system:kube-scheduler"), identity);
-    let (handle, cancel) = (handle.clone(), cancel.clone());
-    tokio::spawn(async move {
-        // Until then nothing allows them to ask for their Leases, and whoever is refused rests before it asks again.
-        if cancel.run_until_cancelled(handle.bootstrapped()).await.is_some() {
-            tokio::spawn(kontiki_controllers::run(controllers, cancel.clone()));
-            tokio::spawn(kontiki_scheduler::run(scheduler, cancel));
-        }
-    });
-    Ok(())
+    })
 }
 
 fn store_options(arguments: &Arguments) -> Result<StoreOptions> {
@@ -364,7 +304,7 @@ fn store_options(arguments: &Arguments) -> Result<StoreOptions> {
     options.initial_cluster.clear();
     for member in arguments.initial_cluster.split(',') {
         let Some((name, url)) = member.split_once('=') else {
-            bail!("--initial-cluster {member:?}: a member is NAME=URL");
+            bail!("--initial-cluster {member:?}: expected NAME=URL");
         };
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
@@ -390,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_the_key_before_are_believed() {
+    fn additional_service_account_keys_are_trusted() {
         let needed = [
             "name",
             "data-dir",
@@ -408,9 +348,8 @@ mod tests {
         let given = needed.map(|flag| format!("--{flag}=x")).into_iter();
         let given = given.chain(["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"].map(str::to_owned));
         let program = Program::parse_from(std::iter::once("server".to_owned()).chain(given));
-        let networks = ServiceNetworks::parse("10.96.0.0/16", program.arguments.advertise_address).unwrap();
-        let plan = plan(&program.arguments, networks).unwrap();
-        let Signing::Here { others, .. } = plan.signing else { panic!("this server has the key") };
+        let options = api_server_options(&program.arguments, BTreeMap::new()).unwrap();
+        let Signing::Local { others, .. } = options.signing else { panic!("this server has the key") };
         assert_eq!(others, ["old", "next"].map(PathBuf::from));
     }
 }

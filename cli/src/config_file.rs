@@ -1,4 +1,4 @@
-//! Settings from a YAML file: each key is a flag of the same name, and a flag wins over the file.
+//! `--config FILE`: a YAML map whose keys are flag names. A flag on the command line overrides the file.
 
 use std::{
     collections::BTreeMap,
@@ -14,6 +14,18 @@ use serde_json::Value;
 /// The subcommands whose `--config` is a file of flags; `kontiki up` has one of another kind.
 const WITH_SETTINGS: [&str; 3] = ["server", "agent", "apiserver"];
 
+// Lists `--config` in the help. `expand` has consumed the flag by the time clap runs, so clap sees only a second one.
+#[derive(clap::Args)]
+pub struct ConfigFlag {
+    /// YAML file whose keys are the names of these flags. Precedence: command line, this file, environment
+    #[arg(long, value_name = "FILE", value_parser = reject_second_file)]
+    config: Option<String>,
+}
+
+fn reject_second_file(_: &str) -> Result<String, &'static str> {
+    Err("only one configuration file can be given")
+}
+
 /// Puts the keys of the file that `--config` names before the flags that were given.
 pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     if !arguments.get(1).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
@@ -25,7 +37,7 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let Some(at) = arguments.iter().position(is_named) else { return Ok(arguments) };
     let (path, rest) = match joined(&arguments[at]) {
         Some(path) => (path, at + 1),
-        None => (arguments.get(at + 1).cloned().context("--config needs the name of a file")?, at + 2),
+        None => (arguments.get(at + 1).cloned().context("--config requires a file name")?, at + 2),
     };
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", Path::new(&path).display()))?;
     let mut flags = flags(&text).with_context(|| format!("{}", Path::new(&path).display()))?;
@@ -44,13 +56,13 @@ fn name_of(flag: &OsStr) -> &[u8] {
 }
 
 fn flags(text: &str) -> Result<Vec<OsString>> {
-    let value: Value = serde_norway::from_str(text).context("not YAML")?;
-    let Some(map) = value.as_object() else { bail!("the file must hold a map of settings") };
+    let value: Value = serde_norway::from_str(text).context("invalid YAML")?;
+    let Some(map) = value.as_object() else { bail!("expected a map of flag names to values") };
     let flag = |(key, value): (&String, &Value)| {
         let text = match value {
             Value::String(text) => text.clone(),
             Value::Number(_) | Value::Bool(_) => value.to_string(),
-            _ => bail!("{key}: must be text, a number, true or false"),
+            _ => bail!("{key}: expected a string, number or boolean"),
         };
         Ok(OsString::from(format!("--{key}={text}")))
     };
@@ -58,15 +70,15 @@ fn flags(text: &str) -> Result<Vec<OsString>> {
 }
 
 /// The flags of the subcommand that was called, with the values that they have, defaults included.
-pub fn told(program: &clap::Command, matches: &clap::ArgMatches) -> BTreeMap<String, String> {
+pub fn flag_values(program: &clap::Command, matches: &clap::ArgMatches) -> BTreeMap<String, String> {
     let Some((name, matches)) = matches.subcommand() else { return BTreeMap::new() };
     let flags = program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments);
-    let told = |flag: &clap::Arg| {
+    let entry = |flag: &clap::Arg| {
         let values = matches.get_raw(flag.get_id().as_str()).into_iter().flatten();
         let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
         Some((flag.get_long()?.to_owned(), values.join(",")))
     };
-    flags.filter_map(told).collect()
+    flags.filter_map(entry).collect()
 }
 
 /// Flags that name a place for a process's own state, which a local node has in its own file system.
@@ -112,7 +124,7 @@ mod tests {
         let program = clap::Command::new("kontiki").subcommand(server);
         let matches = program.clone().get_matches_from(["kontiki", "server", "--name", "a"]);
         let wanted = [("name", "a"), ("none", ""), ("port", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(told(&program, &matches), wanted.into());
+        assert_eq!(flag_values(&program, &matches), wanted.into());
     }
 
     #[test]

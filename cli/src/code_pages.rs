@@ -1,7 +1,7 @@
-//! The program's own code in memory. What only the start or a seldom request needed is let go now and then: of an idle member
-//! of the store it was a quarter.
+//! Periodically drops the executable's code pages from resident memory. Code that only start-up or rare requests need was a
+//! quarter of an idle store member's memory.
 //!
-//! The pages are the file's: whoever needs one again finds it in the kernel's cache, or on the disk.
+//! The pages are file-backed, so the kernel reloads them on demand from the page cache or the disk.
 
 #![allow(unsafe_code)]
 
@@ -13,11 +13,11 @@ use nix::libc::{MADV_DONTNEED, madvise};
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
 /// Lets go what is not needed for as long as the process lives: for those that live long.
-pub fn keep_little() {
+pub fn release_periodically() {
     let work = || {
         thread::sleep(PAUSES.0);
         loop {
-            let_go();
+            release();
             thread::sleep(PAUSES.1);
         }
     };
@@ -25,7 +25,7 @@ pub fn keep_little() {
     drop(thread::Builder::new().name("kontiki-text".to_owned()).stack_size(64 << 10).spawn(work));
 }
 
-fn let_go() {
+fn release() {
     let (Ok(program), Ok(maps)) = (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps")) else { return };
     for (start, end) in code(&maps, &program) {
         // SAFETY: these are private pages of a file that nobody may write to, so each comes back as it was.
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn only_code_is_let_go() {
+    fn only_code_is_release() {
         let maps = "1000-3000 r--p 00000000 fe:00 7 /bin/k\n3000-9000 r-xp 00002000 fe:00 7 /bin/k\n\
             9000-a000 rw-p 00008000 fe:00 7 /bin/k\na000-b000 r-xp 00000000 fe:00 8 /lib/c\nb000-c000 r-xp 00000000 00:00 0\n";
         assert_eq!(code(maps, Path::new("/bin/k")), [(0x3000, 0x9000)]);
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_program_goes_on_without_code_in_memory() {
         let before = resident_bytes();
-        let_go();
+        release();
         assert!(resident_bytes() < before);
     }
 }

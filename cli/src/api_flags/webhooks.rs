@@ -1,4 +1,4 @@
-//! Flags about webhooks and tokens that whoever runs a server has chosen, as kube-apiserver names them.
+//! Flags for the static token file, the token webhook and the audit webhook.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,41 +9,40 @@ use kontiki_apiserver::{
     settings::Settings,
 };
 
-use crate::choices::duration;
+use super::general::duration;
 
-/// The flags.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Tokens of users: lines of token, name, UID and groups, with commas between them
+    /// CSV file of static tokens, with the columns token, user name, UID and groups
     #[arg(long, env = "KONTIKI_TOKEN_AUTH_FILE")]
     pub token_auth_file: Option<PathBuf>,
-    /// Webhook that knows the tokens of users: a kubeconfig that names it
+    /// Kubeconfig of a webhook that authenticates bearer tokens
     #[arg(long, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CONFIG_FILE")]
     pub authentication_token_webhook_config_file: Option<PathBuf>,
-    /// Version of the TokenReviews that it gets
+    /// API version of the TokenReviews sent to the token webhook
     #[arg(long, default_value = "v1beta1", value_parser = ["v1", "v1beta1"], env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_VERSION")]
     pub authentication_token_webhook_version: String,
-    /// How long its answers are good
+    /// How long to cache the token webhook's responses
     #[arg(long, default_value = "2m0s", value_parser = duration, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL")]
     pub authentication_token_webhook_cache_ttl: Duration,
-    /// Webhook that gets the events of the audit log: a kubeconfig that names it
+    /// Kubeconfig of a webhook that receives audit events
     #[arg(long, requires = "audit_policy_file", env = "KONTIKI_AUDIT_WEBHOOK_CONFIG_FILE")]
     pub audit_webhook_config_file: Option<PathBuf>,
-    /// Events that it gets together at most
+    /// Maximum number of audit events in a batch
     #[arg(long, default_value_t = 400, env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_SIZE")]
     pub audit_webhook_batch_max_size: usize,
-    /// How long an event waits for others
+    /// Maximum time that an audit event waits for its batch to fill
     #[arg(long, default_value = "30s", value_parser = duration, env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_WAIT")]
     pub audit_webhook_batch_max_wait: Duration,
-    /// Pause after it has failed
+    /// Delay before the first retry of a failed audit webhook request
     #[arg(long, default_value = "10s", value_parser = duration, env = "KONTIKI_AUDIT_WEBHOOK_INITIAL_BACKOFF")]
     pub audit_webhook_initial_backoff: Duration,
 }
 
 impl Arguments {
     /// Says who knows the tokens of users.
-    pub fn settle_tokens(&self, settings: &mut Settings) -> Result<(), String> {
+    pub fn apply_tokens(&self, settings: &mut Settings) -> Result<(), String> {
         if let Some(path) = &self.token_auth_file {
             let wrong = |why: &dyn std::fmt::Display| format!("--token-auth-file {}: {why}", path.display());
             let text = std::fs::read(path).map_err(|error| wrong(&error))?;

@@ -1,4 +1,4 @@
-//! Flags about who decides what users may do, as kube-apiserver names them.
+//! Authorization flags.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -7,28 +7,27 @@ use kontiki_apiserver::{
     outbound::kubeconfig::Server,
 };
 
-use crate::choices::duration;
+use super::general::duration;
 
 /// How long a webhook that flags name has for an answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The flags.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Who decides what users may do, in order: an AuthorizationConfiguration of apiserver.config.k8s.io/v1
+    /// Path to an AuthorizationConfiguration (apiserver.config.k8s.io/v1), which lists the authorizers in order
     #[arg(long, conflicts_with = "authorization_webhook_config_file", env = "KONTIKI_AUTHORIZATION_CONFIG")]
     pub authorization_config: Option<PathBuf>,
-    /// Webhook that is asked what nodes' objects and roles do not allow: a kubeconfig that names it
+    /// Kubeconfig of a webhook that authorizes requests which the Node and RBAC authorizers do not allow
     #[arg(long, env = "KONTIKI_AUTHORIZATION_WEBHOOK_CONFIG_FILE")]
     pub authorization_webhook_config_file: Option<PathBuf>,
-    /// Version of the SubjectAccessReviews that it gets
+    /// API version of the SubjectAccessReviews sent to the authorization webhook
     #[arg(long, default_value = "v1beta1", value_parser = ["v1", "v1beta1"], env = "KONTIKI_AUTHORIZATION_WEBHOOK_VERSION")]
     pub authorization_webhook_version: String,
-    /// How long its yes is good
+    /// How long to cache the webhook's "authorized" responses
     #[arg(long, default_value = "5m0s", value_parser = duration, env = "KONTIKI_AUTHORIZATION_WEBHOOK_CACHE_AUTHORIZED_TTL")]
     pub authorization_webhook_cache_authorized_ttl: Duration,
-    /// How long its no is good
+    /// How long to cache the webhook's "unauthorized" responses
     #[arg(long, default_value = "30s", value_parser = duration, env = "KONTIKI_AUTHORIZATION_WEBHOOK_CACHE_UNAUTHORIZED_TTL")]
     pub authorization_webhook_cache_unauthorized_ttl: Duration,
 }
@@ -55,8 +54,8 @@ impl Arguments {
         Ok(Authorities { order, file: None })
     }
 
-    /// The same for a server that has roles and the rules of nodes, and asks a webhook after them if there is one.
-    pub fn after_own_rules(&self) -> Result<Authorities, String> {
+    /// The authorizers of `kontiki server`: Node, RBAC and then the webhook, if any.
+    pub fn server_authorizers(&self) -> Result<Authorities, String> {
         let webhook = self.authorization_webhook_config_file.is_some().then_some("Webhook");
         self.authorities(&["Node", "RBAC"].into_iter().chain(webhook).map(str::to_owned).collect::<Vec<_>>())
     }
@@ -66,7 +65,7 @@ impl Arguments {
             "Node" => Ok(Authority::Nodes),
             "RBAC" => Ok(Authority::Roles),
             "Webhook" => self.webhook().map(Authority::Webhook),
-            _ => Err(format!("--authorization-mode={mode} cannot be honoured: rules of nodes, roles and webhooks decide")),
+            _ => Err(format!("--authorization-mode={mode} cannot be honoured: the supported modes are Node, RBAC and Webhook")),
         }
     }
 

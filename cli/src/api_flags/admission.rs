@@ -1,4 +1,4 @@
-//! Flags about admission, as kube-apiserver names them.
+//! Admission flags.
 
 use std::{
     collections::BTreeSet,
@@ -11,32 +11,31 @@ use kontiki_apiserver::{Settings, admission};
 const PLUGINS_WITHOUT_WORK: [&str; 4] =
     ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
 
-/// The flags.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Admission plugins beside the default ones, separated by commas
+    /// Admission plugins to enable in addition to the defaults, comma-separated
     #[arg(long, value_delimiter = ',', env = "KONTIKI_ENABLE_ADMISSION_PLUGINS")]
     pub enable_admission_plugins: Vec<String>,
-    /// Admission plugins that are left out, separated by commas
+    /// Admission plugins to disable, comma-separated
     #[arg(long, value_delimiter = ',', env = "KONTIKI_DISABLE_ADMISSION_PLUGINS")]
     pub disable_admission_plugins: Vec<String>,
-    /// What they do: an AdmissionConfiguration of apiserver.config.k8s.io/v1
+    /// Path to an AdmissionConfiguration (apiserver.config.k8s.io/v1)
     #[arg(long, env = "KONTIKI_ADMISSION_CONTROL_CONFIG_FILE")]
     pub admission_control_config_file: Option<PathBuf>,
 }
 
 impl Arguments {
-    /// Settles what these flags decide, or tells every mistake.
-    pub fn settle(self, settings: &mut Settings) -> Result<(), Vec<String>> {
-        let mut mistakes = self.misnamed();
+    /// Applies the flags to `settings`, or returns every validation error.
+    pub fn apply(self, settings: &mut Settings) -> Result<(), Vec<String>> {
+        let mut errors = self.misnamed();
         match self.configuration() {
             Ok(configuration) => settings.admission = configuration,
-            Err(mistake) => mistakes.push(mistake),
+            Err(error) => errors.push(error),
         }
         settings.plugins_on = self.enable_admission_plugins;
         settings.plugins_off = self.disable_admission_plugins;
-        if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 
     /// Plugins that are wanted have to be there, and cannot be unwanted as well.
@@ -45,15 +44,15 @@ impl Arguments {
         let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
         let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(PLUGINS_WITHOUT_WORK).collect();
         let (on, off) = (&self.enable_admission_plugins, &self.disable_admission_plugins);
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)] {
             let unknown = names.iter().filter(|name| !known.contains(name.as_str()));
-            mistakes.extend(unknown.map(|name| format!("--{flag} cannot be honoured: there is no plugin {name:?} here")));
+            errors.extend(unknown.map(|name| format!("--{flag} cannot be honoured: unknown plugin {name:?}")));
         }
         let both = on.iter().filter(|name| off.contains(name));
-        mistakes
-            .extend(both.map(|name| format!("{name} stands in both --enable-admission-plugins and --disable-admission-plugins")));
-        mistakes
+        errors
+            .extend(both.map(|name| format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")));
+        errors
     }
 
     fn configuration(&self) -> Result<admission::Configuration, String> {
@@ -61,7 +60,7 @@ impl Arguments {
         let wrong = |error: &dyn std::fmt::Display| format!("--admission-control-config-file {}: {error}", path.display());
         let text = std::fs::read(path).map_err(|error| wrong(&error))?;
         // Files that it names lie beside it.
-        let folder = path.parent().unwrap_or(Path::new("")).to_owned();
-        admission::Configuration::parse(&text, move |file| std::fs::read(folder.join(file))).map_err(|error| wrong(&error))
+        let directory = path.parent().unwrap_or(Path::new("")).to_owned();
+        admission::Configuration::parse(&text, move |file| std::fs::read(directory.join(file))).map_err(|error| wrong(&error))
     }
 }

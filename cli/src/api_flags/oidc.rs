@@ -1,41 +1,40 @@
-//! Flags about users of OpenID Connect, as kube-apiserver names them.
+//! OpenID Connect authentication flags.
 
 use std::path::PathBuf;
 
 use kontiki_apiserver::auth::openid::{ConfigurationFile, Issuer, Settings, Users};
 
-/// The flags.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Issuers of users' tokens, and where who has none is let in: an AuthenticationConfiguration of apiserver.config.k8s.io/v1
+    /// Path to an AuthenticationConfiguration (apiserver.config.k8s.io/v1): JWT issuers and anonymous access
     #[arg(long, env = "KONTIKI_AUTHENTICATION_CONFIG")]
     pub authentication_config: Option<PathBuf>,
-    /// Issuer of users' tokens (OpenID Connect), an https address
+    /// HTTPS URL of the OpenID Connect issuer
     #[arg(long, default_value = "", env = "KONTIKI_OIDC_ISSUER_URL")]
     pub oidc_issuer_url: String,
-    /// Whom these tokens have to be meant for
+    /// Client ID that tokens must have as their audience
     #[arg(long, default_value = "", env = "KONTIKI_OIDC_CLIENT_ID")]
     pub oidc_client_id: String,
-    /// Authority of the issuer's server; this machine's own by default
+    /// CA certificate that verifies the issuer [default: the system's CAs]
     #[arg(long, env = "KONTIKI_OIDC_CA_FILE")]
     pub oidc_ca_file: Option<PathBuf>,
-    /// Claim that a user's name stands in
+    /// Claim that holds the user name
     #[arg(long, default_value = "sub", env = "KONTIKI_OIDC_USERNAME_CLAIM")]
     pub oidc_username_claim: String,
-    /// What is put before the name; the issuer's address by default, nothing where it is -
+    /// Prefix for user names; the issuer URL if empty, and none if `-`
     #[arg(long, default_value = "", allow_hyphen_values = true, env = "KONTIKI_OIDC_USERNAME_PREFIX")]
     pub oidc_username_prefix: String,
-    /// Claim that a user's groups stand in
+    /// Claim that holds the user's groups
     #[arg(long, default_value = "", env = "KONTIKI_OIDC_GROUPS_CLAIM")]
     pub oidc_groups_claim: String,
-    /// What is put before each group
+    /// Prefix for group names
     #[arg(long, default_value = "", env = "KONTIKI_OIDC_GROUPS_PREFIX")]
     pub oidc_groups_prefix: String,
-    /// Claims that a token must have, each KEY=VALUE, separated by commas
+    /// Claims that a token must have: KEY=VALUE, comma-separated
     #[arg(long, value_delimiter = ',', env = "KONTIKI_OIDC_REQUIRED_CLAIM")]
     pub oidc_required_claim: Vec<String>,
-    /// Algorithms of signatures that are believed, separated by commas
+    /// Accepted signature algorithms, comma-separated
     #[arg(long, value_delimiter = ',', default_value = "RS256", env = "KONTIKI_OIDC_SIGNING_ALGS")]
     pub oidc_signing_algs: Vec<String>,
 }

@@ -1,7 +1,6 @@
-//! Where the process has its memory from: mimalloc, for the C libraries too.
+//! The global allocator: mimalloc, which also replaces `malloc` for the C libraries.
 //!
-//! Most of a request is small pieces that one thread takes and another gives back, which cost it less than the C library's
-//! heaps.
+//! A request mostly makes small allocations that another thread frees, which mimalloc handles faster than glibc.
 
 #![allow(unsafe_code)]
 
@@ -62,13 +61,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Takes pages from the kernel as they are needed, and gives them back as soon as they are free: what a load has needed would
 /// stay resident until the next one.
-pub fn keep_little() {
+pub fn purge_immediately() {
     set(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
 }
 
 /// Gives pages back a tenth of a second after they are free. For servers of the API: requests need them again in no time, and
 /// having each anew was a sixth of what a patch costs. The store gains nothing by it.
-pub fn keep_for_a_moment() {
+pub fn purge_after_delay() {
     set(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
 }
 
@@ -80,7 +79,7 @@ fn set(options: &[(c_int, c_long)]) {
 }
 
 /// Gives back what is free now. For a thread that is about to rest: mimalloc looks at the time only when it is asked for memory.
-pub fn give_back() {
+pub fn release_free_memory() {
     thread_local!(static LAST: Cell<Option<Instant>> = const { Cell::new(None) });
     let now = Instant::now();
     if LAST.get().is_none_or(|last| now - last >= IDLE_INTERVAL) {
@@ -119,8 +118,8 @@ mod tests {
     fn what_is_free_between_what_is_in_use_is_given_back() {
         const PIECES: usize = 2048;
         const BYTES: usize = 32 << 10;
-        keep_little();
-        keep_for_a_moment();
+        purge_immediately();
+        purge_after_delay();
         let mut pieces: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
         let before = resident_bytes();
         // What is free next to something in use within one of mimalloc's own pages, 512 KiB for these pieces, stays.
@@ -129,7 +128,7 @@ mod tests {
                 *piece = None;
             }
         }
-        give_back();
+        release_free_memory();
         let given = before.saturating_sub(resident_bytes());
         assert!(given > PIECES * BYTES / 2, "{given} bytes of {}", PIECES * BYTES);
         assert!(pieces.iter().flatten().all(|piece| piece[BYTES - 1] == 1));

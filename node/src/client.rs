@@ -1,5 +1,6 @@
-//! The way from components of this process to the API server beside them: no TLS, no encoding, but the same
-//! identity, authorization and admission as over the network.
+//! API clients of the built-in components.
+//!
+//! The in-process transport skips TLS and HTTP framing; authorization and admission are the same as over the network.
 
 use std::sync::Arc;
 
@@ -23,13 +24,13 @@ impl Transport for InProcess {
     }
 }
 
-/// How a part of the cluster names itself to API servers: owners of fields and metrics have the first word.
+/// A component's `User-Agent`. Its first word is the default field manager and a metric label.
 pub fn user_agent(component: &str) -> String {
     format!("{component}/{}", kontiki_api::version::GIT_VERSION)
 }
 
 /// A client of the API server in this process, as `user`.
-pub fn client(server: &Handle, user: &str) -> Client {
+pub fn in_process(server: &Handle, user: &str) -> Client {
     let transport = InProcess { server: server.clone(), user: UserInfo::authenticated(user, Vec::<String>::new()).into() };
     Client::new(Arc::new(transport), &user_agent(user.trim_start_matches("system:")))
 }

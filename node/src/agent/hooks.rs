@@ -1,0 +1,45 @@
+//! Callbacks through which the kubelet uses the service proxy. The two crates do not depend on each other.
+
+use std::{net::IpAddr, sync::Arc};
+
+use kontiki_kubelet::runtime::embedded;
+use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
+
+/// Makes a pod wait for the rules of the NetworkPolicies that select it.
+pub(super) fn isolate(policies: &Arc<Policies>) -> kontiki_kubelet::Isolate {
+    let policies = Arc::clone(policies);
+    Arc::new(move |pod, addresses| {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        if !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default()) {
+            return Box::pin(async { true });
+        }
+        let mut object = serde_json::json!({ "metadata": pod.metadata, "spec": pod.spec });
+        let ips: Vec<_> = addresses.iter().map(|address| serde_json::json!({ "ip": address })).collect();
+        object["status"] = serde_json::json!({ "podIP": addresses.first(), "podIPs": ips });
+        let policies = Arc::clone(&policies);
+        Box::pin(async move {
+            match serde_json::from_value(object) {
+                Ok(pod) => policies.isolate(pod).await,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot determine a pod's NetworkPolicies");
+                    false
+                }
+            }
+        })
+    })
+}
+
+/// Deletes the conntrack entries of UDP host ports, so that datagrams reach the pods that own the ports now.
+pub(super) fn flush_conntrack(node_ips: Vec<IpAddr>) -> embedded::Forget {
+    Arc::new(move |ports| {
+        let datagrams = ports.iter().filter(|(_, port)| port.protocol == "udp");
+        let ports: Vec<_> = datagrams.map(|(pod, port)| (port.address, port.host_port, (*pod, port.pod_port))).collect();
+        let frontends = conntrack::of_host_ports(&node_ips, &ports);
+        let of = |family| frontends.keys().any(|(_, address, _)| address.is_some_and(|address| Family::of(&address) == family));
+        for family in [Family::V4, Family::V6].into_iter().filter(|family| of(*family)) {
+            if let Err(error) = conntrack::forget(family, &frontends) {
+                tracing::warn!(%error, "cannot flush conntrack; UDP host ports may still point to deleted pods");
+            }
+        }
+    })
+}

@@ -1,0 +1,191 @@
+//! A worker node: the kubelet, the service proxy, DNS and pod routes in one process.
+
+mod hooks;
+mod options;
+mod shim;
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result, bail};
+use kontiki_client::{Client, https::HttpsConfig};
+use kontiki_kubelet::{
+    cgroups::{Hierarchies, capacity},
+    configuration::Configuration,
+    images::{ImageStore, Puller, providers::Providers, registries::Registries},
+    network::{addresses::PodRange, load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
+    runtime::embedded,
+};
+use kontiki_proxy::policies::Policies;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+pub use self::options::Options;
+use crate::{
+    client,
+    files::{self, read_text},
+};
+
+/// The kubelet's local health check port.
+const HEALTH_PORT: u16 = 10248;
+/// Lists the upstream nameservers of systemd-resolved.
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
+/// Runs an agent until `cancel`, which leaves its containers running.
+///
+/// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then returns.
+pub async fn run(options: Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+    let ca = read_text(&options.ca)?;
+    let certificate = files::reloading_certificate(&options.certificate)?;
+    let configuration = kubelet_configuration(&options)?;
+    let client_ca = configuration.client_ca.as_deref().map(read_text).transpose()?;
+    let image_credentials = credential_providers(&options)?;
+    let https = HttpsConfig {
+        servers: options.servers.clone(),
+        authority_pem: ca.clone(),
+        identity: Some(certificate.clone()),
+        token_file: None,
+    };
+    let client = Client::https(https, &client::user_agent("kubelet")).context("create the API client")?;
+    let (range_sender, ranges) = watch::channel(Vec::new());
+    let (ready_sender, network_ready) = watch::channel(false);
+    let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
+    std::fs::create_dir_all(&options.data_dir).with_context(|| format!("create {}", options.data_dir.display()))?;
+    files::restrict(&options.data_dir);
+    let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
+    let runtime = start_runtime(&options, hierarchies, ranges.clone(), configuration.pulls_max).await?;
+    tokio::spawn(report_network_ready(ranges, ready_sender));
+    let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
+    let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
+    let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
+    let policies = Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel);
+    let kubelet = kontiki_kubelet::Options {
+        client: client.clone(),
+        runtime: Arc::new(runtime),
+        node_name: options.node_name.clone(),
+        node_ips: options.node_ips.clone(),
+        labels: options.labels,
+        taints: options.taints,
+        root: kontiki_kubelet::folder::show(&options.data_dir.join("kubelet")),
+        logs: options.log_dir,
+        capacity,
+        cluster_dns: pod_nameservers(&configuration, options.cluster_dns),
+        cluster_domain: options.cluster_domain.clone(),
+        network_ready,
+        isolate: hooks::isolate(&policies),
+        listen: (wildcard_address(&options.node_ips), options.port).into(),
+        certificate: Arc::new(move || certificate.now()),
+        client_ca_pem: client_ca.unwrap_or(ca),
+        node_resolv_conf: resolv_conf_for_pods(resolv_conf),
+        flags: options.flags,
+        image_credentials: Arc::new(image_credentials),
+        configuration: Arc::new(configuration),
+        machine_stops,
+    };
+    let proxy = kontiki_proxy::Options {
+        client: client.clone(),
+        node_name: options.node_name.clone(),
+        node_addresses: options.node_ips.clone(),
+        pod_cidr: options.cluster_cidr,
+        dns_address: options.cluster_dns,
+        cluster_domain: options.cluster_domain,
+        upstream,
+        dns_state_file: options.data_dir.join("dns.json"),
+        loopback_load_balancers: options.loopback_load_balancers.map(LoopbackRange::cidr),
+        policies,
+    };
+    if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
+        tokio::spawn(range.route_from_node(*address));
+    }
+    let node = routes::Own { name: options.node_name, addresses: options.node_ips };
+    let routes = routes::run(client, node, range_sender, cancel.clone());
+    tokio::spawn(kontiki_proxy::status::serve_health(HEALTH_PORT, cancel.clone()));
+    let result = tokio::try_join!(
+        async {
+            kontiki_kubelet::run(kubelet, cancel.clone()).await.context("kubelet")?;
+            // After a machine shutdown there are no pods left for the other components to serve.
+            cancel.cancel();
+            anyhow::Ok(())
+        },
+        async {
+            kontiki_proxy::run(proxy, cancel.clone()).await;
+            anyhow::Ok(())
+        },
+        async { routes.await.context("routes") },
+    );
+    cancel.cancel();
+    result.map(drop)
+}
+
+/// The image store of an agent with this data directory.
+#[must_use]
+pub fn image_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("images")
+}
+
+fn kubelet_configuration(options: &Options) -> Result<Configuration> {
+    let Some(path) = &options.kubelet_config else { return Ok(Configuration::default()) };
+    let configuration = Configuration::parse(&read_text(path)?).with_context(|| format!("read {}", path.display()))?;
+    if let Some(domain) = configuration.cluster_domain.as_ref().filter(|domain| **domain != options.cluster_domain) {
+        bail!("{}: clusterDomain {domain:?} differs from --cluster-domain {:?}", path.display(), options.cluster_domain);
+    }
+    Ok(configuration)
+}
+
+fn credential_providers(options: &Options) -> Result<Providers> {
+    let Some((path, plugins)) = &options.credential_providers else { return Ok(Providers::default()) };
+    Providers::parse(&read_text(path)?, plugins).with_context(|| format!("read {}", path.display()))
+}
+
+/// Pods cannot reach a nameserver on the node's loopback, so they get systemd-resolved's upstream servers instead.
+fn resolv_conf_for_pods(of_node: String) -> String {
+    let is_reachable = !ResolvConf::parse(&of_node).is_for_the_node_alone();
+    if is_reachable { of_node } else { std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(of_node) }
+}
+
+/// The KubeletConfiguration's `clusterDNS`, or else the built-in DNS server.
+fn pod_nameservers(configuration: &Configuration, cluster_dns: Ipv4Addr) -> Vec<IpAddr> {
+    if configuration.dns_servers.is_empty() { vec![IpAddr::V4(cluster_dns)] } else { configuration.dns_servers.clone() }
+}
+
+async fn start_runtime(
+    options: &Options,
+    hierarchies: Hierarchies,
+    pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pulls_max: usize,
+) -> Result<embedded::Embedded> {
+    let images = Arc::new(ImageStore::open(&image_directory(&options.data_dir)).context("open the image store")?);
+    let registries = match &options.registries_file {
+        Some(path) => Registries::read(path)?,
+        None => Registries::default(),
+    };
+    let runtime = embedded::Options {
+        data: options.data_dir.clone(),
+        run: options.run_dir.clone(),
+        shim: shim::install(options.shim, &options.run_dir)?,
+        puller: Puller::new(Arc::clone(&images), registries, options.image_proxy.clone(), pulls_max),
+        images,
+        hierarchies,
+        cluster_dns: options.cluster_dns,
+        load_balancers: options.loopback_load_balancers,
+        forget: hooks::flush_conntrack(options.node_ips.clone()),
+        node_addresses: options.node_ips.clone(),
+        pod_ranges,
+    };
+    embedded::Embedded::start(runtime).await.context("start the container runtime")
+}
+
+/// The network is ready once the node has a pod CIDR.
+async fn report_network_ready(mut ranges: watch::Receiver<Vec<PodRange>>, ready: watch::Sender<bool>) {
+    if ranges.wait_for(|ranges| !ranges.is_empty()).await.is_ok() {
+        ready.send_replace(true);
+    }
+}
+
+/// The listen address that covers all of the node's addresses.
+fn wildcard_address(node_ips: &[IpAddr]) -> IpAddr {
+    if node_ips.iter().any(IpAddr::is_ipv6) { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}

@@ -1,0 +1,61 @@
+//! The configuration of an agent.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+};
+
+use kontiki_kubelet::network::load_balancers::LoopbackRange;
+
+use crate::files::Pair;
+
+/// Configuration of an agent.
+pub struct Options {
+    /// Name of the Node object.
+    pub node_name: String,
+    /// The node's IPv4 address, optionally followed by its IPv6 address.
+    pub node_ips: Vec<IpAddr>,
+    /// URLs of the API servers.
+    pub servers: Vec<String>,
+    /// Directory for images, containers and volumes.
+    pub data_dir: PathBuf,
+    /// Directory for container logs.
+    pub log_dir: PathBuf,
+    /// Directory for state that must not survive a reboot.
+    pub run_dir: PathBuf,
+    /// Parent cgroup of all pods; empty for the default.
+    pub cgroup_root: String,
+    /// The cluster's CA certificate.
+    pub ca: PathBuf,
+    /// The node's client and serving certificate; reloaded when it changes.
+    pub certificate: Pair,
+    /// Labels that the node registers with.
+    pub labels: BTreeMap<String, String>,
+    /// Taints that the node registers with, as key, value and effect.
+    pub taints: Vec<(String, String, String)>,
+    /// Service address of the cluster DNS.
+    pub cluster_dns: Ipv4Addr,
+    /// The cluster's pod CIDRs, comma-separated.
+    pub cluster_cidr: String,
+    /// DNS suffix of Services and pods.
+    pub cluster_domain: String,
+    /// LoadBalancer addresses in 127.0.0.0/8 that pods can reach.
+    pub loopback_load_balancers: Option<LoopbackRange>,
+    /// Port of the kubelet API.
+    pub port: u16,
+    /// A `registries.yaml` in k3s' format.
+    pub registries_file: Option<PathBuf>,
+    /// URL of an HTTP proxy for image pulls.
+    pub image_proxy: Option<String>,
+    /// A CredentialProviderConfig file and the directory of its plugins.
+    pub credential_providers: Option<(PathBuf, PathBuf)>,
+    /// The node's resolver configuration. Overrides the KubeletConfiguration's, which defaults to `/etc/resolv.conf`.
+    pub resolv_conf: Option<PathBuf>,
+    /// A KubeletConfiguration file.
+    pub kubelet_config: Option<PathBuf>,
+    /// Flag values that the kubelet reports at `/flagz`.
+    pub flags: BTreeMap<String, String>,
+    /// The `kontiki-shim` executable, which is written to `run_dir`.
+    pub shim: &'static [u8],
+}

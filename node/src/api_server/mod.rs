@@ -1,0 +1,201 @@
+//! An API server, either inside a [`crate::server`] or standalone on an external store.
+//!
+//! Starting takes two steps: `prepare` reads the files, so that an invalid one fails before anything runs, and `start` runs it.
+
+mod options;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use kontiki_apiserver::{
+    Settings,
+    aggregation::Trust,
+    audit,
+    auth::{
+        FrontProxy,
+        certificate::{AuthorityFiles, ByName, Followed, Named, Serving},
+        keys::Keys,
+        signer::Signer,
+    },
+    bootstrap, encryption,
+    kubelet::KubeletClient,
+    outbound, server, service,
+};
+use kontiki_metrics::process;
+use kontiki_store::{ClientFiles, Remote, kv::Kv};
+use prometheus_client::registry::Registry;
+use rustls::client::ResolvesClientCert;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+pub use self::options::{Audit, Options, Signing};
+use crate::{
+    files::{Pair, read, reloading_certificate},
+    systemd,
+};
+
+/// How long a stopping server may take to remove itself from the `kubernetes` Service's endpoints.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs a standalone API server on the etcd-compatible store at `endpoints` until `cancel`.
+pub async fn run(options: Options, endpoints: &[String], store_tls: &ClientFiles, cancel: CancellationToken) -> Result<()> {
+    let server = options.prepare()?;
+    let store = Remote::new(endpoints, store_tls).context("--etcd-servers")?;
+    server.start(Arc::new(store), Registry::default(), &cancel).await?.serve(&cancel).await
+}
+
+/// An API server whose files have been read.
+pub(crate) struct Prepared {
+    options: Options,
+    tls: Arc<Followed>,
+    /// `None` with an external signer.
+    keys: Option<Keys>,
+    trust: Trust,
+    kubelet: KubeletClient,
+    policy: Option<audit::Policy>,
+}
+
+fn identity(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
+    Ok(reloading_certificate(pair)?)
+}
+
+fn keys(own: &Path, others: &[PathBuf]) -> Result<Keys> {
+    let mut keys = Keys::from_pem(&read(own)?).context("ServiceAccount key")?;
+    for path in others {
+        keys = keys.trusting(&read(path)?).with_context(|| format!("ServiceAccount key {}", path.display()))?;
+    }
+    Ok(keys)
+}
+
+/// Connects to an external signer, and caps the token lifetime at its maximum.
+async fn external_keys(
+    socket: &Path,
+    settings: &mut Settings,
+    metrics: &mut Registry,
+    cancel: &CancellationToken,
+) -> Result<Keys> {
+    let signer = Arc::new(Signer::new(socket));
+    let longest = signer.begin(metrics).await.map_err(anyhow::Error::msg).context("while setting up external-jwt-signer")?;
+    let wanted = settings.token_life_max;
+    if wanted > longest {
+        anyhow::bail!(
+            "service-account-max-token-expiration cannot be set longer than the token expiration supported by \
+             service-account-signing-endpoint: {wanted:?} > {longest:?}"
+        );
+    }
+    settings.token_life_max = if wanted.is_zero() { longest } else { wanted };
+    settings.extended_token_life = settings.extended_token_life.map(|life| life.min(longest));
+    tokio::spawn(Arc::clone(&signer).follow(cancel.clone()));
+    Ok(Keys::of_signer(signer))
+}
+
+impl Options {
+    pub(crate) fn prepare(self) -> Result<Prepared> {
+        let keys = match &self.signing {
+            Signing::Local { key, others } => Some(keys(key, others)?),
+            Signing::External(_) => None,
+        };
+        let client_authority = self.client_ca.as_deref().map(read).transpose()?.unwrap_or_default();
+        let front_proxy = self.front_proxy.as_ref().map(|(authority, names, headers)| {
+            let authority = String::from_utf8(read(authority)?).context("front-proxy CA")?;
+            anyhow::Ok(Arc::new(FrontProxy { authority, allowed_names: names.clone(), headers: headers.clone() }))
+        });
+        let front_proxy = front_proxy.transpose()?;
+        let named = self.named_certificates.iter();
+        let named = named.map(|(pair, names)| anyhow::Ok(Named { identity: reloading_certificate(pair)?, names: names.clone() }));
+        let own = ByName { usual: reloading_certificate(&self.certificate)?, others: named.collect::<Result<_>>()? };
+        let proxies = self.front_proxy.as_ref().map(|(authority, ..)| authority.clone()).zip(front_proxy.clone());
+        let authorities = AuthorityFiles { users: self.client_ca.clone(), front_proxy: proxies };
+        let (only_tls13, cipher_suites) = (self.settings.only_tls13, self.settings.cipher_suites.clone());
+        let tls = Followed::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
+            .context("configure the API server's TLS")?;
+        let trust = Trust {
+            client_authority: String::from_utf8(client_authority).context("client CA")?,
+            identity: self.proxy_client.as_ref().map(identity).transpose()?,
+            front_proxy,
+        };
+        let authority = self.kubelet_ca.as_deref().map(read).transpose()?;
+        let trusted = authority.as_deref().map_or(outbound::tls::Trust::Anyone, outbound::tls::Trust::Authorities);
+        let shown = self.kubelet_client.as_ref().map(identity).transpose()?;
+        let kubelet = KubeletClient::new(trusted, shown).map_err(anyhow::Error::msg).context("kubelet client certificate")?;
+        let policy = |audit: &Audit| {
+            audit::Policy::parse(&read(&audit.policy)?).with_context(|| format!("read {}", audit.policy.display()))
+        };
+        let policy = self.audit.as_ref().map(policy).transpose()?;
+        Ok(Prepared { options: self, tls, keys, trust, kubelet, policy })
+    }
+}
+
+impl Prepared {
+    /// Starts watching the store. The port opens in [`Running::serve`].
+    pub(crate) async fn start(self, kv: Arc<dyn Kv>, mut metrics: Registry, cancel: &CancellationToken) -> Result<Running> {
+        process::register(&mut metrics);
+        let mut options = self.options;
+        let keys = match (&options.signing, self.keys) {
+            (Signing::External(socket), _) => external_keys(socket, &mut options.settings, &mut metrics, cancel).await?,
+            (Signing::Local { .. }, keys) => keys.context("no ServiceAccount signing key")?,
+        };
+        let audit = match (self.policy, options.audit) {
+            (Some(policy), Some(Audit { place, webhook, .. })) => {
+                let mut log = audit::Log::new(policy);
+                if let Some(place) = place {
+                    let path = place.path.display().to_string();
+                    log = log.to_file(place).await.with_context(|| format!("open {path}"))?;
+                }
+                Some(webhook.into_iter().fold(log, audit::Log::to_webhook))
+            }
+            _ => None,
+        };
+        let encryption = match options.encryption {
+            Some((path, automatic_reload)) => {
+                let settings =
+                    encryption::Settings { path, automatic_reload, server: options.name, root: options.settings.root.clone() };
+                encryption::Encryption::start(settings, &mut metrics, cancel.clone()).await?
+            }
+            None => encryption::Encryption::default(),
+        };
+        let service = service::Options {
+            kv: options.settings.root.within(kv),
+            advertise: options.advertise,
+            service_networks: options.service_networks,
+            service_account_keys: Arc::new(keys),
+            issuer: options.issuer,
+            audit,
+            kubelet: Some(Arc::new(self.kubelet)),
+            encryption,
+            trust: self.trust,
+            settings: options.settings,
+        };
+        let handle = service::start(service, metrics, cancel.clone());
+        let bootstrap = tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
+        Ok(Running { handle, entrances: options.entrances, tls: self.tls, bootstrap })
+    }
+}
+
+/// A started API server.
+pub(crate) struct Running {
+    /// For in-process clients.
+    pub(crate) handle: service::Handle,
+    entrances: server::Entrances,
+    tls: Arc<Followed>,
+    bootstrap: JoinHandle<()>,
+}
+
+impl Running {
+    /// Serves until `cancel`.
+    pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<()> {
+        // Like kube-apiserver, report readiness when the port opens.
+        systemd::ready();
+        let served = server::serve(self.handle, self.entrances, self.tls, cancel.clone()).await.context("serve the API");
+        // The task removes this server from the endpoints, which cannot finish while the store is unavailable.
+        let _ = tokio::time::timeout(DEREGISTER_TIMEOUT, self.bootstrap).await;
+        served
+    }
+}
+
+#[cfg(test)]
+mod tests;

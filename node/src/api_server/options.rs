@@ -1,0 +1,66 @@
+//! The configuration of an API server.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use kontiki_apiserver::{Settings, addresses::ServiceNetworks, audit, auth::front_proxy::UserHeaders, server};
+
+use crate::files::Pair;
+
+/// Configuration of an API server.
+pub struct Options {
+    /// Name of the server.
+    pub name: String,
+    /// The sockets that it listens on.
+    pub entrances: server::Entrances,
+    /// The address published in the endpoints of the `kubernetes` Service.
+    pub advertise: SocketAddr,
+    /// Service CIDRs.
+    pub service_networks: ServiceNetworks,
+    /// CA of client certificates. Without it only tokens authenticate.
+    pub client_ca: Option<PathBuf>,
+    /// The default serving certificate.
+    pub certificate: Pair,
+    /// Serving certificates selected by SNI, each with its host names; if those are empty, the certificate's own are used.
+    pub named_certificates: Vec<(Pair, Vec<String>)>,
+    /// Issuer of ServiceAccount tokens.
+    pub issuer: String,
+    /// How ServiceAccount tokens are signed.
+    pub signing: Signing,
+    /// Client certificate for kubelets. Without it only kubelets that allow anonymous requests respond.
+    pub kubelet_client: Option<Pair>,
+    /// CA of the kubelets' serving certificates. Without it they are not verified.
+    pub kubelet_ca: Option<PathBuf>,
+    /// Client certificate for aggregated API servers.
+    pub proxy_client: Option<Pair>,
+    /// Request-header authentication: the front proxies' CA, their allowed common names, and the headers that carry the user.
+    pub front_proxy: Option<(PathBuf, Vec<String>, UserHeaders)>,
+    /// Audit policy and backends.
+    pub audit: Option<Audit>,
+    /// Path of an EncryptionConfiguration, and whether it is reloaded when it changes.
+    pub encryption: Option<(PathBuf, bool)>,
+    /// Settings that need no further preparation.
+    pub settings: Settings,
+}
+
+/// The signer of ServiceAccount tokens.
+pub enum Signing {
+    /// This server signs them.
+    Local {
+        /// The signing key.
+        key: PathBuf,
+        /// Additional verification keys.
+        others: Vec<PathBuf>,
+    },
+    /// An external signer that listens on this socket.
+    External(PathBuf),
+}
+
+/// Audit logging.
+pub struct Audit {
+    /// Path of the audit Policy.
+    pub policy: PathBuf,
+    /// The log file backend.
+    pub place: Option<audit::Place>,
+    /// The webhook backend.
+    pub webhook: Option<audit::webhook::Settings>,
+}

@@ -1,0 +1,75 @@
+//! Tests of certificate reloading.
+#![allow(clippy::unwrap_used)]
+use std::net::SocketAddr;
+
+use kontiki_apiserver::addresses::ServiceNetworks;
+use kontiki_deploy::pki::{Authority, Leaf, service_account_key};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, crypto::ring, pki_types::pem::PemObject};
+
+use super::*;
+
+/// The certificate that a client sees.
+fn shown(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<u8> {
+    let mut server = ServerConnection::new(server.clone()).unwrap();
+    let mut client = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
+    while client.is_handshaking() {
+        let mut said = Vec::new();
+        client.write_tls(&mut said).unwrap();
+        server.read_tls(&mut said.as_slice()).unwrap();
+        server.process_new_packets().unwrap();
+        let mut answered = Vec::new();
+        while server.wants_write() {
+            server.write_tls(&mut answered).unwrap();
+        }
+        let mut answered = answered.as_slice();
+        while !answered.is_empty() {
+            client.read_tls(&mut answered).unwrap();
+            client.process_new_packets().unwrap();
+        }
+    }
+    client.peer_certificates().unwrap()[0].to_vec()
+}
+
+#[test]
+fn a_certificate_that_was_renewed_is_shown_at_the_next_handshake() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name: &str| directory.path().join(name);
+    let authority = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+    let renew = || {
+        let names = ["localhost".to_owned()];
+        let pair = authority.sign(&Leaf { common_name: "kube-apiserver", dns_names: &names, ..Leaf::default() }).unwrap();
+        pair.write(directory.path(), "apiserver").unwrap();
+        rustls::pki_types::CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap().to_vec()
+    };
+    std::fs::write(file("service-account.key"), service_account_key().unwrap().0).unwrap();
+    let first = renew();
+    let address: SocketAddr = "127.0.0.1:6443".parse().unwrap();
+    let options = Options {
+        name: "a".to_owned(),
+        entrances: server::Entrances { address, handover: None, components: vec![] },
+        advertise: address,
+        service_networks: ServiceNetworks::parse("10.96.0.0/16", address.ip()).unwrap(),
+        client_ca: Some(file("ca.crt")),
+        certificate: (file("apiserver.crt"), file("apiserver.key")),
+        named_certificates: vec![],
+        issuer: String::new(),
+        signing: Signing::Local { key: file("service-account.key"), others: vec![] },
+        kubelet_client: None,
+        kubelet_ca: None,
+        proxy_client: None,
+        front_proxy: None,
+        audit: None,
+        encryption: None,
+        settings: Settings::default(),
+    };
+    let server = options.prepare().unwrap().tls.now().config;
+    let mut roots = RootCertStore::empty();
+    roots.add(rustls::pki_types::CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap()).unwrap();
+    let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let client = client.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
+    let client = Arc::new(client);
+    assert_eq!(shown(&server, &client), first);
+    let second = renew();
+    assert_ne!(first, second);
+    assert_eq!(shown(&server, &client), second);
+}

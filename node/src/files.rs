@@ -1,0 +1,37 @@
+//! Reads the files that options name. Every error includes the path.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result};
+use kontiki_store::tls::Fresh;
+use rustls::crypto::ring;
+
+/// Paths of a PEM certificate and its private key.
+pub type Pair = (PathBuf, PathBuf);
+
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).with_context(|| format!("read {}", path.display()))
+}
+
+pub(crate) fn read_text(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+}
+
+/// Loads a certificate that is reloaded when its files change, so that a renewal needs no restart.
+pub(crate) fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<Fresh>> {
+    let provider = Arc::new(ring::default_provider());
+    let fresh = Fresh::new(certificate.clone(), key.clone(), provider);
+    fresh.with_context(|| format!("use {} with {}", certificate.display(), key.display()))
+}
+
+/// Restricts a data directory to its owner: it holds the cluster's objects or the containers' files.
+pub(crate) fn restrict(directory: &Path) {
+    if let Err(error) = fs::set_permissions(directory, fs::Permissions::from_mode(0o700)) {
+        tracing::warn!(directory = %directory.display(), %error, "cannot restrict the data directory; other users may read it");
+    }
+}
