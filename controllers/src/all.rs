@@ -1,77 +1,58 @@
-//! Every controller, and the shared pictures that it reads.
-//!
-//! Invariant: a controller names each picture by which it decides. To one that it does not name it would be blind for as long as
-//! that kind cannot be listed, and take it for empty.
-
-use kontiki_api::resources::{
-    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS,
-    HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
-    POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
-    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS, VOLUME_ATTRIBUTES_CLASSES,
-};
+//! The list of all controllers. Each declares the kinds that it reads in its own module, with [`crate::context::context!`].
 
 use crate::{
-    autoscaler, certificates, cluster_role_aggregation, cron_job, daemon_set, deployment, device_taint_eviction, disruption,
-    disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage, job, namespace, node_ipam, node_lifecycle,
-    node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota, run::Controller, service_account, service_cidrs,
-    stateful_set, taint_eviction, token_cleaner, ttl_after_finished, volume,
+    autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set, deployment,
+    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage, job,
+    namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota,
+    service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished, volume,
 };
 
-/// Every controller.
-pub const CONTROLLERS: &[Controller] = &[
-    Controller::new(replica_set::start, &[REPLICA_SETS, PODS]),
-    Controller::new(replica_set::start_replication, &[REPLICATION_CONTROLLERS, REPLICA_SETS, PODS]),
-    Controller::new(deployment::start, &[DEPLOYMENTS, REPLICA_SETS, PODS]),
-    Controller::new(daemon_set::start, &[DAEMON_SETS, CONTROLLER_REVISIONS, NODES, PODS]),
-    Controller::new(stateful_set::start, &[STATEFUL_SETS, CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS]),
-    Controller::new(job::start, &[JOBS, PODS]),
-    Controller::new(job::start_orphans, &[JOBS, PODS]),
-    Controller::new(cron_job::start, &[CRON_JOBS, JOBS]),
-    Controller::new(ttl_after_finished::start, &[JOBS]),
-    Controller::new(
-        disruption::start,
-        &[POD_DISRUPTION_BUDGETS, DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS, PODS],
-    ),
-    Controller::new(disruption_target::start, &[PODS]),
-    Controller::new(autoscaler::start, &[HORIZONTAL_POD_AUTOSCALERS, PODS]),
-    Controller::new(
-        volume::attachment::start,
-        &[VOLUME_ATTACHMENTS, CSI_DRIVERS, PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS, NODES, PODS],
-    ),
-    Controller::new(volume::binder::start, &[PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES, PODS]),
-    Controller::new(volume::binder::start_volumes, &[PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS]),
-    Controller::new(volume::local::start_claims, &[PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES, NODES]),
-    Controller::new(volume::local::start_volumes, &[PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS, NODES]),
-    Controller::new(volume::protection::start_claims, &[PERSISTENT_VOLUME_CLAIMS, PODS]),
-    Controller::new(volume::protection::start_volumes, &[PERSISTENT_VOLUMES]),
-    Controller::new(
-        volume::protection::start_classes,
-        &[VOLUME_ATTRIBUTES_CLASSES, PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS],
-    ),
-    Controller::new(volume::protection::start_ephemeral, &[PERSISTENT_VOLUME_CLAIMS, PODS]),
-    Controller::new(endpoint_slice::start, &[ENDPOINT_SLICES, SERVICES, NODES, PODS]),
-    Controller::new(endpoint_slice_mirroring::start, &[ENDPOINT_SLICES, ENDPOINTS, SERVICES]),
-    Controller::new(endpoints::start, &[ENDPOINTS, SERVICES, PODS]),
-    Controller::new(namespace::start, &[NAMESPACES]),
-    Controller::new(service_account::start, &[SERVICE_ACCOUNTS, CONFIG_MAPS, NAMESPACES]),
-    Controller::new(service_cidrs::start, &[SERVICE_CIDRS, IP_ADDRESSES, SERVICES]),
-    Controller::new(token_cleaner::start, &[]),
-    Controller::new(node_ipam::start, &[NODES]),
-    Controller::new(node_lifecycle::start, &[NODES, LEASES, PODS]),
-    Controller::new(node_role::start, &[NODES]),
-    Controller::new(node_ttl::start, &[NODES]),
-    Controller::new(taint_eviction::start, &[NODES, PODS]),
-    Controller::new(device_taint_eviction::start, &[RESOURCE_SLICES, RESOURCE_CLAIMS, PODS]),
-    Controller::new(pod_gc::start, &[NODES, PODS]),
-    // It hears of all kinds, and does without one that cannot be listed.
-    Controller::new(garbage::start, &[]),
-    Controller::new(certificates::start, &[]),
-    Controller::new(cluster_role_aggregation::start, &[]),
-    Controller::new(resource_claim::start, &[RESOURCE_CLAIMS, PODS]),
-    Controller::new(resource_claim::start_templates, &[RESOURCE_CLAIMS, PODS]),
-    // Other kinds only wake it: it counts what the API says.
-    Controller::new(resource_quota::start, &[RESOURCE_QUOTAS]),
-];
+/// Every controller, in the order in which their event handlers are registered.
+pub fn controllers() -> Vec<Controller> {
+    vec![
+        Controller::new(replica_set::start),
+        Controller::new(replica_set::start_replication),
+        Controller::new(deployment::start),
+        Controller::new(daemon_set::start),
+        Controller::new(stateful_set::start),
+        Controller::new(job::start),
+        Controller::new(job::start_orphans),
+        Controller::new(cron_job::start),
+        Controller::new(ttl_after_finished::start),
+        Controller::new(disruption::start),
+        Controller::new(disruption_target::start),
+        Controller::new(autoscaler::start),
+        Controller::new(volume::attachment::start),
+        Controller::new(volume::binder::start),
+        Controller::new(volume::binder::start_volumes),
+        Controller::new(volume::local::start_claims),
+        Controller::new(volume::local::start_volumes),
+        Controller::new(volume::protection::start_claims),
+        Controller::new(volume::protection::start_volumes),
+        Controller::new(volume::protection::start_classes),
+        Controller::new(volume::protection::start_ephemeral),
+        Controller::new(endpoint_slice::start),
+        Controller::new(endpoint_slice_mirroring::start),
+        Controller::new(endpoints::start),
+        Controller::new(namespace::start),
+        Controller::new(service_account::start),
+        Controller::new(service_cidrs::start),
+        Controller::new(token_cleaner::start),
+        Controller::new(node_ipam::start),
+        Controller::new(node_lifecycle::start),
+        Controller::new(node_role::start),
+        Controller::new(node_ttl::start),
+        Controller::new(taint_eviction::start),
+        Controller::new(device_taint_eviction::start),
+        Controller::new(pod_gc::start),
+        Controller::new(garbage::start),
+        Controller::new(certificates::start),
+        Controller::new(cluster_role_aggregation::start),
+        Controller::new(resource_claim::start),
+        Controller::new(resource_claim::start_templates),
+        Controller::new(resource_quota::start),
+    ]
+}
 
 #[cfg(test)]
 mod tests {
@@ -98,8 +79,13 @@ mod tests {
         let objects = [replicas, set("DaemonSet", "daemons"), node];
         let failure = json!(Status::failure(500, "InternalError", "cannot be decrypted"));
         let documents = [("/apis/apps/v1/controllerrevisions", failure)];
-        let mut of_sets = CONTROLLERS.to_vec();
-        of_sets.retain(|one| one.reads.contains(&REPLICA_SETS) || one.reads.contains(&DAEMON_SETS));
+        let of_sets = vec![
+            Controller::new(replica_set::start),
+            Controller::new(replica_set::start_replication),
+            Controller::new(deployment::start),
+            Controller::new(daemon_set::start),
+            Controller::new(disruption::start),
+        ];
         let asked = testing::paths_asked_within(of_sets, objects, documents, Duration::from_secs(40)).await;
         assert!(asked.contains_key("/api/v1/namespaces/replicas/pods"), "{asked:#?}");
         assert!(!asked.keys().any(|path| path.contains("/daemons/")), "{asked:#?}");

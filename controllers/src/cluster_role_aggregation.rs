@@ -32,7 +32,7 @@ struct AggregationRule {
 
 /// How it begins with the others.
 pub fn start(
-    context: &std::sync::Arc<crate::context::Context>,
+    context: &std::sync::Arc<crate::context::BaseContext>,
     cancel: CancellationToken,
 ) -> futures::future::BoxFuture<'static, ()> {
     Box::pin(run(context.options.client.clone(), cancel))

@@ -1,296 +1,138 @@
-//! What the controllers share while they lead: one reflector for each kind.
+//! Controller contexts: the state that all controllers share, and the declaration of the kinds that one controller reads.
+//!
+//! [`context!`] is the only place where a controller names its kinds. It gives the controller a field for each cache and makes it
+//! wait until those caches have synced. Reading an undeclared kind does not compile, because the field does not exist.
 
 use std::{sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, join_all};
-use kontiki_api::resources::{
-    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS,
-    HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
-    POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
-    ResourceKey, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
-    VOLUME_ATTRIBUTES_CLASSES,
-};
-use kontiki_client::{
-    Client,
-    events::Recorder,
-    reflector::{Reflector, ReflectorOptions},
-};
+use kontiki_client::{Client, events::Recorder};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Options,
-    autoscaler::HorizontalPodAutoscaler,
-    cron_job::CronJob,
-    daemon_set::DaemonSet,
     departures::Departures,
-    device_taint_eviction::DeviceSlice,
-    disruption::PodDisruptionBudget,
-    endpoint_slice::{Service, Slice},
-    endpoints::Endpoints,
-    job::Job,
-    model::{Bare, Meta, Object, Pod, ReplicationController, Workload},
-    namespace::Namespace,
-    node_lifecycle::{Lease, Node},
-    resource_claim::ResourceClaim,
-    resource_quota::ResourceQuota,
-    revisions::ControllerRevision,
-    run,
-    service_account::{ConfigMap, ROOT_CA},
-    service_cidrs::{IpAddress, ServiceCidr},
-    shared::{Followed, Shared},
-    stateful_set::StatefulSet,
+    informers::{Dependencies, Informers},
+    run::Start,
+    shared::Followed,
     unseen::{self, Unseen},
-    volume::{
-        Claim, DriverSource, StorageClass, Volume,
-        attachment::{Attachment, Driver},
-    },
 };
 
-/// How long all controllers wait for all kinds: one stored object that cannot be read fails every list of its kind.
-const TOGETHER: Duration = Duration::from_secs(30);
+/// How long all controllers wait for all kinds. It is bounded because one unreadable stored object fails every list of its kind.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident: $kind:ty = $key:expr, $options:expr, $index:expr;)*) => {
-        /// The shared part.
-        pub struct Context {
-            /// Options.
-            pub options: Options,
-            /// Records events.
-            pub recorder: Recorder,
-            /// Tells of what is gone.
-            pub departures: Departures,
-            /// Pods that were made and are not shown yet.
-            pub unseen: Unseen,
-            $($(#[$doc])* pub $name: Shared<$kind>,)*
+/// State that all controllers share during one term of leadership. It gives access to no cache.
+///
+/// It is also the context of a controller that reads no shared cache, and of helpers that only call the API.
+pub struct BaseContext {
+    /// The controller manager's configuration. Its client is the one for this term of leadership.
+    pub options: Options,
+    /// Records events.
+    pub recorder: Recorder,
+    /// Notifies subscribers of deleted objects.
+    pub departures: Departures,
+    /// Pods that were created but are not in the cache yet.
+    pub unseen: Unseen,
+    /// The shared informers; [`Dependencies`] hands out their caches.
+    pub informers: Informers,
+}
+
+impl BaseContext {
+    fn new(options: Options, cancel: &CancellationToken) -> Self {
+        let recorder = Recorder::start(options.client.clone(), "kube-controller-manager", "", cancel.clone());
+        let informers = Informers::new(&options.client);
+        Self { options, recorder, departures: Departures::default(), unseen: Unseen::default(), informers }
+    }
+
+    /// The API client.
+    pub fn client(&self) -> &Client {
+        &self.options.client
+    }
+}
+
+/// The context that a controller's `start` function receives. Implement it with [`context!`].
+pub trait ControllerContext: Send + Sync + 'static {
+    /// Obtains the informers, which registers them in `dependencies`.
+    fn create(dependencies: &mut Dependencies) -> Arc<Self>;
+}
+
+impl ControllerContext for BaseContext {
+    fn create(dependencies: &mut Dependencies) -> Arc<Self> {
+        dependencies.base()
+    }
+}
+
+/// Declares a controller's context: a struct with one field for each named informer, which dereferences to [`BaseContext`].
+///
+/// ```text
+/// context!(Context reads quotas; events pods, services);
+/// ```
+///
+/// The names are those in [`crate::informers`]. The controller runs only after the kinds under `reads` have synced. For the
+/// optional kinds under `events` it can register event handlers, but cannot read the cache and does not wait.
+macro_rules! context {
+    ($(#[$doc:meta])* $name:ident reads $($read:ident),+ $(; events $($event:ident),+)?) => {
+        $(#[$doc])*
+        #[doc = "The informers that the controller uses."]
+        pub struct $name {
+            base: ::std::sync::Arc<$crate::context::BaseContext>,
+            $($read: ::std::sync::Arc<$crate::shared::Shared<$crate::informers::object::$read>>,)+
+            $($($event: $crate::shared::Events<$crate::informers::object::$event>,)+)?
         }
 
-        impl Context {
-            fn new(options: Options, cancel: &CancellationToken) -> Self {
-                let client = options.client.clone();
-                let recorder = Recorder::start(client.clone(), "kube-controller-manager", "", cancel.clone());
-                let (departures, unseen) = (Departures::default(), Unseen::default());
-                Self { $($name: Shared::with(&client, $key, $options, $index),)* options, recorder, departures, unseen }
+        impl $crate::context::ControllerContext for $name {
+            fn create(dependencies: &mut $crate::informers::Dependencies) -> ::std::sync::Arc<Self> {
+                ::std::sync::Arc::new(Self {
+                    base: dependencies.base(),
+                    $($read: dependencies.read(&$crate::informers::select::$read()),)+
+                    $($($event: dependencies.events(&$crate::informers::select::$event()),)+)?
+                })
             }
+        }
 
-            /// Every kind that is followed.
-            pub fn followed(&self) -> Vec<&dyn Followed> {
-                vec![$(&self.$name),*]
+        impl ::std::ops::Deref for $name {
+            type Target = $crate::context::BaseContext;
+
+            fn deref(&self) -> &Self::Target {
+                &self.base
             }
         }
     };
 }
+pub(crate) use context;
 
-fn all() -> ReflectorOptions {
-    ReflectorOptions::default()
-}
+type Prepare = dyn Fn(&Arc<BaseContext>, CancellationToken) -> BoxFuture<'static, ()> + Send + Sync;
 
-fn within(namespace: &str) -> ReflectorOptions {
-    ReflectorOptions { namespace: namespace.to_owned(), ..ReflectorOptions::default() }
-}
+/// A controller with the type of its context erased.
+pub struct Controller(Box<Prepare>);
 
-fn named(name: &str) -> ReflectorOptions {
-    ReflectorOptions { field_selector: format!("metadata.name={name}"), ..ReflectorOptions::default() }
-}
-
-fn no_words<T>(_: &T) -> Vec<String> {
-    Vec::new()
-}
-
-kinds! {
-    /// Pods, by owner, by node, by claim; those without an owner by namespace.
-    pods: Pod = PODS, all(), pod_words;
-    /// ReplicaSets, by owner.
-    replica_sets: Workload = REPLICA_SETS, all(), owner_words;
-    /// ReplicationControllers.
-    replication_controllers: ReplicationController = REPLICATION_CONTROLLERS, all(), no_words;
-    /// Deployments.
-    deployments: Workload = DEPLOYMENTS, all(), no_words;
-    /// DaemonSets.
-    daemon_sets: DaemonSet = DAEMON_SETS, all(), no_words;
-    /// StatefulSets.
-    stateful_sets: StatefulSet = STATEFUL_SETS, all(), no_words;
-    /// ControllerRevisions, by owner.
-    controller_revisions: ControllerRevision = CONTROLLER_REVISIONS, all(), owner_words;
-    /// Jobs, by owner.
-    jobs: Job = JOBS, all(), owner_words;
-    /// CronJobs.
-    cron_jobs: CronJob = CRON_JOBS, all(), no_words;
-    /// PodDisruptionBudgets.
-    budgets: PodDisruptionBudget = POD_DISRUPTION_BUDGETS, all(), no_words;
-    /// ResourceQuotas.
-    quotas: ResourceQuota = RESOURCE_QUOTAS, all(), no_words;
-    /// HorizontalPodAutoscalers.
-    autoscalers: HorizontalPodAutoscaler = HORIZONTAL_POD_AUTOSCALERS, all(), no_words;
-    /// Services.
-    services: Service = SERVICES, all(), no_words;
-    /// EndpointSlices.
-    endpoint_slices: Slice = ENDPOINT_SLICES, all(), service_words;
-    /// Endpoints.
-    endpoints: Endpoints = ENDPOINTS, all(), no_words;
-    /// Namespaces.
-    namespaces: Namespace = NAMESPACES, all(), no_words;
-    /// ServiceAccounts.
-    service_accounts: Bare = SERVICE_ACCOUNTS, all(), no_words;
-    /// ConfigMaps with the authority's certificate.
-    config_maps: ConfigMap = CONFIG_MAPS, named(ROOT_CA), no_words;
-    /// ServiceCIDRs.
-    service_cidrs: ServiceCidr = SERVICE_CIDRS, all(), no_words;
-    /// IPAddresses.
-    ip_addresses: IpAddress = IP_ADDRESSES, all(), no_words;
-    /// Nodes.
-    nodes: Node = NODES, all(), no_words;
-    /// Leases of nodes.
-    leases: Lease = LEASES, within("kube-node-lease"), no_words;
-    /// PersistentVolumes, by claim and by what their driver calls them.
-    volumes: Volume = PERSISTENT_VOLUMES, all(), volume_words;
-    /// PersistentVolumeClaims.
-    claims: Claim = PERSISTENT_VOLUME_CLAIMS, all(), no_words;
-    /// ResourceClaims, by owner and by the pools of their devices.
-    resource_claims: ResourceClaim = RESOURCE_CLAIMS, all(), claim_words;
-    /// ResourceSlices, by pool.
-    device_slices: DeviceSlice = RESOURCE_SLICES, all(), device_slice_words;
-    /// StorageClasses.
-    storage_classes: StorageClass = STORAGE_CLASSES, all(), no_words;
-    /// VolumeAttributesClasses.
-    attributes_classes: Bare = VOLUME_ATTRIBUTES_CLASSES, all(), no_words;
-    /// CSIDrivers.
-    storage_drivers: Driver = CSI_DRIVERS, all(), no_words;
-    /// VolumeAttachments, by node and by volume.
-    attachments: Attachment = VOLUME_ATTACHMENTS, all(), attachment_words;
-}
-
-/// Anybody may name any UID as an owner: only in the owner's own namespace does that count.
-fn owner_word(namespace: &str, uid: &str) -> String {
-    format!("owner/{namespace}/{uid}")
-}
-
-fn orphan_word(namespace: &str) -> String {
-    format!("orphan/{namespace}")
-}
-
-fn owner_words<T: Object>(object: &T) -> Vec<String> {
-    let meta = object.metadata();
-    vec![meta.controller().map_or_else(|| orphan_word(&meta.namespace), |owner| owner_word(&meta.namespace, &owner.uid))]
-}
-
-fn service_words(slice: &Slice) -> Vec<String> {
-    let service = slice.metadata.label(crate::endpoint_slice::SERVICE_NAME);
-    vec![format!("service/{}/{service}", slice.metadata.namespace)]
-}
-
-fn pod_words(pod: &Pod) -> Vec<String> {
-    let mut words = owner_words(pod);
-    if !pod.spec.node_name.is_empty() {
-        words.push(format!("node/{}", pod.spec.node_name));
-    }
-    words.extend(pod.claims().map(|claim| format!("claim/{claim}")));
-    words
-}
-
-fn source_word(source: &DriverSource) -> String {
-    format!("source/{}/{}", source.driver, source.volume_handle)
-}
-
-fn volume_words(volume: &Volume) -> Vec<String> {
-    let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
-    claim.chain(volume.spec.csi.iter().map(source_word)).collect()
-}
-
-fn pool_word(driver: &str, pool: &str) -> String {
-    format!("pool/{driver}/{pool}")
-}
-
-fn claim_words(claim: &ResourceClaim) -> Vec<String> {
-    let mut words = owner_words(claim);
-    words.extend(claim.devices().map(|device| pool_word(&device.driver, &device.pool)));
-    words.sort_unstable();
-    words.dedup();
-    words
-}
-
-fn device_slice_words(slice: &DeviceSlice) -> Vec<String> {
-    vec![pool_word(&slice.spec.driver, &slice.spec.pool.name)]
-}
-
-fn attachment_words(attachment: &Attachment) -> Vec<String> {
-    let spec = &attachment.spec;
-    vec![format!("node/{}", spec.node_name), format!("volume/{}", spec.source.persistent_volume_name)]
-}
-
-/// Objects that an owner manages, and those near it that nobody does.
-pub fn near<T: Object + serde::de::DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    let mut found = owned(reflector, owner);
-    found.extend(reflector.indexed(&orphan_word(&owner.namespace)));
-    found
-}
-
-/// Objects that an owner manages.
-pub fn owned<T: Object + serde::de::DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    reflector.indexed(&owner_word(&owner.namespace, &owner.uid))
-}
-
-impl Context {
-    /// The API.
-    pub fn client(&self) -> &Client {
-        &self.options.client
-    }
-
-    /// Pods bound to a node.
-    pub fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
-        self.pods.indexed(&format!("node/{node}"))
-    }
-
-    /// Pods that use a claim.
-    pub fn pods_with(&self, claim: &Meta) -> Vec<Arc<Pod>> {
-        self.pods.indexed(&format!("claim/{}", claim.key()))
-    }
-
-    /// Volumes that refer to a claim.
-    pub fn volumes_for(&self, claim: &Meta) -> Vec<Arc<Volume>> {
-        self.volumes.indexed(&format!("claim/{}", claim.key()))
-    }
-
-    /// Attachments of volumes to a node.
-    pub fn attachments_to(&self, node: &str) -> Vec<Arc<Attachment>> {
-        self.attachments.indexed(&format!("node/{node}"))
-    }
-
-    /// Attachments of a driver's volume to nodes, by whichever PersistentVolume names it.
-    pub fn attachments_of(&self, source: &DriverSource) -> Vec<Arc<Attachment>> {
-        let volumes = self.volumes.indexed(&source_word(source));
-        volumes.iter().flat_map(|volume| self.attachments.indexed(&format!("volume/{}", volume.metadata.name))).collect()
-    }
-
-    /// Slices of a pool of devices.
-    pub fn device_slices_of(&self, driver: &str, pool: &str) -> Vec<Arc<DeviceSlice>> {
-        self.device_slices.indexed(&pool_word(driver, pool))
-    }
-
-    /// Claims that have devices of a pool.
-    pub fn claims_of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
-        self.resource_claims.indexed(&pool_word(driver, pool))
-    }
-
-    /// EndpointSlices that a Service's label is on.
-    pub fn slices_of(&self, namespace: &str, service: &str) -> Vec<Arc<Slice>> {
-        self.endpoint_slices.indexed(&format!("service/{namespace}/{service}"))
+impl Controller {
+    /// Wraps a `start` function. The future that it returns is first polled when the kinds that `C` reads have synced.
+    pub fn new<C: ControllerContext>(start: Start<C>) -> Self {
+        Self(Box::new(move |base, cancel| {
+            let mut dependencies = Dependencies::new(base);
+            let work = start(&C::create(&mut dependencies), cancel.clone());
+            Box::pin(async move {
+                dependencies.synced().await;
+                // The wait also ends when the informers stop.
+                if !cancel.is_cancelled() {
+                    work.await;
+                }
+            })
+        }))
     }
 }
 
-/// Runs controllers until `cancel`.
-pub async fn lead(options: Options, controllers: &[run::Controller], cancel: CancellationToken) {
-    let context = Arc::new(Context::new(options, &cancel));
-    // First, so that an owner who is woken by its pod waits for it no longer.
-    unseen::listen(&context);
-    let mut works = Vec::new();
-    for controller in controllers {
-        let work = (controller.start)(&context, cancel.clone());
-        works.push(once_listed(&context, controller.reads, work, &cancel));
-    }
+/// Starts the informers and runs the controllers until `cancel`.
+pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: CancellationToken) {
+    let base = Arc::new(BaseContext::new(options, &cancel));
+    // First, so that a pod's event satisfies its owner's expectation before it enqueues the owner.
+    unseen::listen(&unseen::Context::create(&mut Dependencies::new(&base)));
+    let works: Vec<_> = controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
     let mut lists = Vec::new();
-    for kind in context.followed() {
-        kind.start(cancel.clone());
-        lists.push(listed_or_late(kind));
+    for informer in base.informers.all() {
+        informer.start(cancel.clone());
+        lists.push(wait_for_sync(informer));
     }
     tokio::select! {
         _ = join_all(lists) => {}
@@ -299,22 +141,9 @@ pub async fn lead(options: Options, controllers: &[run::Controller], cancel: Can
     join_all(works).await;
 }
 
-async fn listed_or_late(kind: &dyn Followed) {
-    if tokio::time::timeout(TOGETHER, kind.synced()).await.is_err() {
-        let resource = kind.key().plural;
+async fn wait_for_sync(informer: &dyn Followed) {
+    if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, informer.synced()).await.is_err() {
+        let resource = informer.key().plural;
         tracing::warn!(resource, "a kind is not listed yet; controllers that do not read it begin without it");
-    }
-}
-
-/// Works once these kinds are listed: what is decided on half a picture would be wrong.
-async fn once_listed(context: &Context, reads: &[ResourceKey], work: BoxFuture<'static, ()>, cancel: &CancellationToken) {
-    for kind in context.followed() {
-        if reads.contains(&kind.key()) {
-            kind.synced().await;
-        }
-    }
-    // The wait also ends where nothing is followed any more.
-    if !cancel.is_cancelled() {
-        work.await;
     }
 }

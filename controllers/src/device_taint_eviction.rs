@@ -17,13 +17,15 @@ use serde::{Deserialize, Deserializer};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     disruption_target,
     model::{Meta, Pod, objects},
     pod_control::reference,
     resource_claim::{Allocated, ResourceClaim},
     run::{self, Reconciled, gone},
 };
+
+context!(Context reads device_slices, resource_claims, pods);
 
 /// On a claim that was made for a pod's extended resources: nobody could say there what the pod tolerates.
 const EXTENDED: &str = "resource.kubernetes.io/extended-resource-claim";
@@ -125,10 +127,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.device_slices.on_change(move |change| {
         let Some(slice) = change.new.as_ref().or(change.old.as_ref()) else { return };
         let (driver, pool) = (&slice.spec.driver, &slice.spec.pool.name);
-        let mut slices = all.device_slices_of(driver, pool);
+        let mut slices = all.device_slices.of_pool(driver, pool);
         slices.extend(change.old.clone());
         if slices.iter().any(|slice| !slice.spec.devices.is_empty()) {
-            all.claims_of_pool(driver, pool).iter().flat_map(|claim| users(claim)).for_each(|pod| add.add(pod));
+            all.resource_claims.of_pool(driver, pool).iter().flat_map(|claim| users(claim)).for_each(|pod| add.add(pod));
         }
     });
     let (context, waiting) = (Arc::clone(context), Waiting::default());
@@ -145,7 +147,7 @@ fn leaves(context: &Context, claim: &ResourceClaim, uid: &str, now: Timestamp) -
         return None;
     }
     let of_device = |device: &Allocated| {
-        let slices = context.device_slices_of(&device.driver, &device.pool);
+        let slices = context.device_slices.of_pool(&device.driver, &device.pool);
         due(device, taints(device, &slices), now)
     };
     claim.devices().filter_map(of_device).min()

@@ -10,10 +10,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::{BaseContext, context},
     model::{Condition, Pod},
     run::{self, gone},
 };
+
+context!(Context reads pods);
 
 /// A pod that is still there after this time is not going.
 const STALE: SignedDuration = SignedDuration::from_mins(2);
@@ -45,13 +47,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// Notes why a pod is going.
-pub async fn mark(context: &Context, pod: &Pod, reason: &str, message: &str) -> Result<(), Error> {
+pub async fn mark(context: &BaseContext, pod: &Pod, reason: &str, message: &str) -> Result<(), Error> {
     write(context, pod, Some(("True", reason, message)), false).await
 }
 
 /// Notes that a pod has failed, which nobody else will ever say of it, and why, where it goes for a reason of the cluster's. Whoever
 /// waits for its end, as Jobs do, waits no more. One that has ended stays as it is.
-pub async fn fail(context: &Context, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), Error> {
+pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), Error> {
     if pod.has_ended() {
         return Ok(());
     }
@@ -59,7 +61,7 @@ pub async fn fail(context: &Context, pod: &Pod, why: Option<(&str, &str)>) -> Re
 }
 
 /// Writes status, reason and message of the condition, and that the pod has failed.
-async fn write(context: &Context, pod: &Pod, condition: Option<(&str, &str, &str)>, failed: bool) -> Result<(), Error> {
+async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, &str)>, failed: bool) -> Result<(), Error> {
     let mut conditions = pod.status.conditions.clone();
     if let Some((status, reason, message)) = condition {
         Condition::set(&mut conditions, "DisruptionTarget", status, reason, message, Timestamp::now());

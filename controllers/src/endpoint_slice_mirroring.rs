@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     endpoint_slice::{
         Frame, MANAGED_BY, SERVICE_NAME, TRIGGERED,
         arrange::{self, Group},
@@ -22,6 +22,8 @@ use crate::{
     pod_control::Owner,
     run::{self, Reconciled},
 };
+
+context!(Context reads endpoint_slices, endpoints, services);
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
@@ -149,7 +151,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let existing = context.slices_of(&key.namespace, &key.name);
+    let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
     let existing: Vec<_> = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
     let endpoints = context.endpoints.get(&key.namespace, &key.name);
     let unselective = context.services.get(&key.namespace, &key.name).is_some_and(|service| service.spec.selector.is_empty());
@@ -163,7 +165,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let owner = Owner { key: ENDPOINTS, meta: &meta };
         let frame =
             Frame { owner, labels: Default::default(), annotations: Default::default(), is_mirror: true, changed: |_| {} };
-        return write(&context, &frame, arrangement).await.map(|()| None);
+        return write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None);
     };
     let meta = &endpoints.metadata;
     let mut labels = meta.labels.clone();
@@ -183,7 +185,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let (existing, others) = of_owner(existing, meta);
     let mut arrangement = arrange::arrange(&existing, mirror(endpoints));
     arrangement.delete.extend(others);
-    write(&context, &frame, arrangement).await.map(|()| None)
+    write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None)
 }
 
 #[cfg(test)]

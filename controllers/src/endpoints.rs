@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     endpoint_slice::{
         self, Service, TRIGGERED,
         endpoint::{self, address_type},
@@ -22,6 +22,8 @@ use crate::{
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
 };
+
+context!(Context reads endpoints, services, pods);
 
 /// Label of those that are written here.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -114,7 +116,7 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::tell_own(&context.services, &queue);
-    endpoint_slice::tell_services(context, &queue);
+    endpoint_slice::tell_services(&context.services, &context.pods, &queue);
     let add = Arc::clone(&queue);
     context.endpoints.on_version(move |endpoints| {
         if endpoints.metadata.label(MANAGED_BY) == MANAGER {

@@ -14,6 +14,8 @@ mod context;
 mod departures;
 mod discovery;
 mod disruption_target;
+mod indexers;
+mod informers;
 mod pages;
 mod pod_control;
 mod run;
@@ -86,7 +88,7 @@ pub struct Options {
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-controller-manager", &options.identity);
-        let lead = |client, leading| context::lead(Options { client, ..options.clone() }, all::CONTROLLERS, leading);
+        let lead = |client, leading| context::lead(Options { client, ..options.clone() }, all::controllers(), leading);
         leader::run(options.client.clone(), lease, cancel, lead).await;
     })
 }

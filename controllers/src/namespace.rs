@@ -16,13 +16,15 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     discovery::{self, Served},
     model::{Bare, Condition, Meta, conditions, objects},
     pages,
     run::{self, Reconciled, gone},
     written::write_status,
 };
+
+context!(Context reads namespaces);
 
 /// How soon, and how late, a namespace that still holds something is looked at again.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));

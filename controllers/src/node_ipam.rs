@@ -18,9 +18,11 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     run::{self, Queue, Reconciled},
 };
+
+context!(Context reads nodes);
 
 /// Most bits by which a node's part is smaller than a network of IPv6, as in Kubernetes.
 const PARTS_BITS_MAX: u8 = 16;

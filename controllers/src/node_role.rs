@@ -12,10 +12,12 @@ use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     node_lifecycle::Node,
     run::{self, Reconciled, gone},
 };
+
+context!(Context reads nodes);
 
 /// Key of both the taint and the label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";

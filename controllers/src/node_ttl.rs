@@ -9,9 +9,11 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     run::{self, Reconciled, gone},
 };
+
+context!(Context reads nodes);
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
 /// From so many nodes down, up to so many: seconds. Overlaps keep clusters at a border from changing to and fro.

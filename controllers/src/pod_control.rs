@@ -13,9 +13,10 @@ use kontiki_client::{
 use serde_json::{Value, json};
 
 use crate::{
-    context::Context,
+    context::BaseContext,
     model::{Bare, Labels, Meta, Object, Pod},
     run::{gone, seen},
+    shared::Shared,
 };
 
 /// Most pods created or deleted in one go.
@@ -37,7 +38,7 @@ impl Owner<'_> {
     }
 
     /// Records an event about it, as its own controller.
-    pub fn tell(&self, context: &Context, type_: EventType, reason: &str, message: impl Into<String>) {
+    pub fn tell(&self, context: &BaseContext, type_: EventType, reason: &str, message: impl Into<String>) {
         let component = match self.key.kind {
             "ReplicaSet" => "replicaset-controller",
             "ReplicationController" => "replication-controller",
@@ -53,7 +54,7 @@ impl Owner<'_> {
     }
 
     /// Whether the API still has this very owner and does not delete it: the picture may be older than that.
-    pub async fn stands(&self, context: &Context) -> Result<bool, Error> {
+    pub async fn stands(&self, context: &BaseContext) -> Result<bool, Error> {
         match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
             Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
             Err(error) if error.is_not_found() => Ok(false),
@@ -111,7 +112,7 @@ pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) ->
 
 /// Carries a claim out; `finalizers` are put on what is adopted. Returns what then belongs to the controller.
 pub async fn enact<T: Object>(
-    context: &Context,
+    context: &BaseContext,
     owner: Owner<'_>,
     key: ResourceKey,
     claim: Claim<T>,
@@ -172,7 +173,7 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
 }
 
 /// Creates a pod and waits a while for the reflector to show it. Until it does, the pod is among the context's unseen ones.
-pub async fn create(context: &Context, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
+pub async fn create(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
     let namespace = &owner.meta.namespace;
     let announced = context.unseen.announce(owner.meta);
     match context.client().create::<Value>(PODS, namespace, pod).await {
@@ -180,7 +181,7 @@ pub async fn create(context: &Context, owner: Owner<'_>, pod: &Value) -> Result<
             announced.confirm();
             let name = made["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             owner.tell(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
-            seen(|| context.pods.get(namespace, &name).is_some()).await;
+            seen(|| cache.get(namespace, &name).is_some()).await;
             Ok(made)
         }
         Err(error) => {
@@ -194,11 +195,16 @@ pub async fn create(context: &Context, owner: Owner<'_>, pod: &Value) -> Result<
 
 /// Creates pods in batches that double, so that a mistake that concerns all is made only once. Returns how many came
 /// to be, and what went wrong first.
-pub async fn create_all(context: &Context, owner: Owner<'_>, pods: &[Value]) -> (usize, Result<(), Error>) {
+pub async fn create_all(
+    context: &BaseContext,
+    cache: &Shared<Pod>,
+    owner: Owner<'_>,
+    pods: &[Value],
+) -> (usize, Result<(), Error>) {
     let (mut made, mut batch) = (0, 1);
     while made < pods.len() {
         let part = &pods[made..pods.len().min(made + batch)];
-        let results = futures::future::join_all(part.iter().map(|pod| create(context, owner, pod))).await;
+        let results = futures::future::join_all(part.iter().map(|pod| create(context, cache, owner, pod))).await;
         let succeeded = results.iter().filter(|result| result.is_ok()).count();
         made += succeeded;
         if let Some(error) = results.into_iter().find_map(Result::err) {
@@ -210,7 +216,7 @@ pub async fn create_all(context: &Context, owner: Owner<'_>, pods: &[Value]) -> 
 }
 
 /// Deletes a pod and waits until the reflector shows that it goes.
-pub async fn delete(context: &Context, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
+pub async fn delete(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     match context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await {
         Ok(()) => {
@@ -224,13 +230,13 @@ pub async fn delete(context: &Context, owner: Owner<'_>, pod: &Pod) -> Result<()
         }
     }
     let goes = |now: &Pod| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-    seen(|| context.pods.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+    seen(|| cache.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
     Ok(())
 }
 
 /// Deletes pods at the same time.
-pub async fn delete_all(context: &Context, owner: Owner<'_>, pods: &[Arc<Pod>]) -> Result<(), Error> {
-    let deletes = pods.iter().take(BURST_MAX).map(|pod| delete(context, owner, pod));
+pub async fn delete_all(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pods: &[Arc<Pod>]) -> Result<(), Error> {
+    let deletes = pods.iter().take(BURST_MAX).map(|pod| delete(context, cache, owner, pod));
     futures::future::join_all(deletes).await.into_iter().collect()
 }
 

@@ -11,12 +11,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     disruption_target,
     model::{Bare, Pod},
     node_lifecycle::Node,
     run::gone,
 };
+
+context!(Context reads nodes, pods);
 
 /// How often.
 const EVERY: Duration = Duration::from_secs(20);

@@ -13,11 +13,16 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::{self, Context},
+    context::{BaseContext, context},
+    indexers,
     model::{Condition, Meta, Pod, Workload},
     pod_control::{self, BURST_MAX, Owner, by_dispensability, claim, from_template, template_labels},
     run::{self, Reconciled},
+    shared::Shared,
 };
+
+context!(Context reads replica_sets, pods);
+context!(ReplicationContext reads replication_controllers, replica_sets, pods);
 
 /// What to do for a set.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -102,14 +107,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     run::controller(context, &queue, "replicaset", cancel, |context, key| async move {
         match context.replica_sets.get(&key.namespace, &key.name) {
-            Some(set) => reconcile(&context, REPLICA_SETS, &set).await,
+            Some(set) => reconcile(&context, &context.replica_sets, &context.pods, REPLICA_SETS, &set).await,
             None => Ok(None),
         }
     })
 }
 
 /// Begins to look after ReplicationControllers.
-pub fn start_replication(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_replication(context: &Arc<ReplicationContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicationmanager");
     run::tell_own(&context.replication_controllers, &queue);
     let adopting = Arc::clone(context);
@@ -119,16 +124,22 @@ pub fn start_replication(context: &Arc<Context>, cancel: CancellationToken) -> B
     });
     run::controller(context, &queue, "replicationmanager", cancel, |context, key| async move {
         match context.replication_controllers.get(&key.namespace, &key.name) {
-            Some(found) => reconcile(&context, REPLICATION_CONTROLLERS, &found.0).await,
+            Some(found) => reconcile(&context, &context.replica_sets, &context.pods, REPLICATION_CONTROLLERS, &found.0).await,
             None => Ok(None),
         }
     })
 }
 
-async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Reconciled {
+async fn reconcile(
+    context: &BaseContext,
+    set_cache: &Shared<Workload>,
+    pod_cache: &Shared<Pod>,
+    key: ResourceKey,
+    set: &Workload,
+) -> Reconciled {
     let meta = &set.metadata;
     if let Some(wait) = context.unseen.wait_of(meta) {
-        let (mut status, again) = status(set, &context::owned(&context.pods, meta), None, Timestamp::now());
+        let (mut status, again) = status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
         // The pods are counted, but nothing was done about what the set wants.
         for kept in ["observedGeneration", "conditions"] {
             status[kept] = set.status[kept].clone();
@@ -136,31 +147,31 @@ async fn reconcile(context: &Context, key: ResourceKey, set: &Workload) -> Recon
         return report(context, key, set, status).await.map(|()| run::sooner(Some(wait), again));
     }
     let owner = Owner { key, meta };
-    let mut near = context::near(&context.pods, meta);
+    let mut near = indexers::near(pod_cache, meta);
     // What has ended is neither counted nor adopted.
     near.retain(|pod| !pod.has_ended());
     let claim = claim(meta, near, |pod: &Pod| set.selects(&pod.metadata.labels));
     let own = pod_control::enact(context, owner, PODS, claim, &[]).await?;
-    let plan = plan(set, &own, &related(context, meta));
+    let plan = plan(set, &own, &related(set_cache, pod_cache, meta));
     let pods = vec![from_template(&set.spec.template, owner); plan.create];
-    let created = match pod_control::create_all(context, owner, &pods).await.1 {
+    let created = match pod_control::create_all(context, pod_cache, owner, &pods).await.1 {
         // That nothing comes any more is no failure of the set's.
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
     };
-    let deleted = pod_control::delete_all(context, owner, &plan.delete).await;
+    let deleted = pod_control::delete_all(context, pod_cache, owner, &plan.delete).await;
     let failure = match (&created, &deleted) {
         (Err(error), _) => Some(("FailedCreate", error.to_string())),
         (Ok(()), Err(error)) => Some(("FailedDelete", error.to_string())),
         (Ok(()), Ok(())) => None,
     };
-    let (status, again) = status(set, &context::owned(&context.pods, meta), failure, Timestamp::now());
+    let (status, again) = status(set, &indexers::owned(pod_cache, meta), failure, Timestamp::now());
     report(context, key, set, status).await?;
     created.and(deleted).map(|()| again)
 }
 
 /// Writes a status, if it is news.
-async fn report(context: &Context, key: ResourceKey, set: &Workload, mut status: Value) -> Result<(), Error> {
+async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut status: Value) -> Result<(), Error> {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
     }
@@ -174,11 +185,11 @@ async fn report(context: &Context, key: ResourceKey, set: &Workload, mut status:
 }
 
 /// Pods of the sets that belong to the same owner.
-fn related(context: &Context, meta: &Meta) -> Vec<Arc<Pod>> {
-    let Some(owner) = meta.controller() else { return context::owned(&context.pods, meta) };
+fn related(set_cache: &Shared<Workload>, pod_cache: &Shared<Pod>, meta: &Meta) -> Vec<Arc<Pod>> {
+    let Some(owner) = meta.controller() else { return indexers::owned(pod_cache, meta) };
     let owner = Meta { namespace: meta.namespace.clone(), uid: owner.uid.clone(), ..Meta::default() };
-    let sets = context::owned(&context.replica_sets, &owner);
-    sets.iter().flat_map(|set| context::owned(&context.pods, &set.metadata)).collect()
+    let sets = indexers::owned(set_cache, &owner);
+    sets.iter().flat_map(|set| indexers::owned(pod_cache, &set.metadata)).collect()
 }
 
 #[cfg(test)]

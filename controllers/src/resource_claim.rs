@@ -15,11 +15,14 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::{Context, owned},
+    context::context,
+    indexers::owned,
     model::{Meta, Pod},
     pod_control::Owner,
     run::{self, Reconciled, gone, seen},
 };
+
+context!(Context reads resource_claims, pods);
 
 /// Keeps a claim that has devices.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
@@ -371,7 +374,7 @@ mod tests {
                 assert!(context.client().patch::<Value>(RESOURCE_CLAIMS, "n", "c", Some("status"), patch).await.is_ok());
             })
         }
-        const BOTH: &[run::Start] = &[start_templates, allocate];
+        const BOTH: &[run::Start<Context>] = &[start_templates, allocate];
         let is_reserved = |claim: &Value| claim["status"]["reservedFor"][0]["uid"] == "u";
         let claims = ("resource.k8s.io/v1/resourceclaims", "n/c");
         testing::work_until_changed(BOTH, [pod("u"), stored(&json!({}))], [], claims, is_reserved).await;

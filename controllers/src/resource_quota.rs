@@ -25,12 +25,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     discovery,
     model::{Meta, objects},
     pages,
     run::{self, Reconciled},
 };
+
+// The other kinds only trigger a recount, which lists from the API.
+context!(Context reads quotas; events pods, services, claims);
 
 /// How often a quota is counted again without news.
 const RESYNC: Duration = Duration::from_secs(300);
@@ -219,6 +222,10 @@ mod tests {
         json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "a", "namespace": "n"}})
     }
 
+    fn collect_garbage(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        garbage::start(&context.base, cancel)
+    }
+
     /// Deletes a pod and a ConfigMap once they are counted.
     fn tidy(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
@@ -241,7 +248,7 @@ mod tests {
         };
         let objects = [quota(), object("Pod"), object("ConfigMap")];
         let quotas = ("v1/resourcequotas", "n/q");
-        testing::work_until_changed(&[garbage::start, start, tidy], objects, [], quotas, is_free).await;
+        testing::work_until_changed(&[collect_garbage, start, tidy], objects, [], quotas, is_free).await;
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     }
 

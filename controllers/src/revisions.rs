@@ -11,10 +11,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    context::{self, Context},
+    context::BaseContext,
+    indexers,
     model::{Meta, Selector, objects},
     pod_control::{self, Owner, template_labels},
     run::{gone, seen},
+    shared::Shared,
 };
 
 /// Label that names the revision of a pod.
@@ -120,14 +122,15 @@ impl History {
 /// Brings the history of an owner up to date; `None` where the owner turns out to be deleted. `hash_label` is the label that
 /// carries a revision's hash.
 pub async fn sync(
-    context: &Context,
+    context: &BaseContext,
+    cache: &Shared<ControllerRevision>,
     owner: Owner<'_>,
     selector: &Selector,
     template: &Value,
     collisions: i64,
     hash_label: &str,
 ) -> Result<Option<History>, Error> {
-    let near = context::near(&context.controller_revisions, owner.meta);
+    let near = indexers::near(cache, owner.meta);
     let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| selector.matches(&one.metadata.labels));
     let mut all = pod_control::enact(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
     all.sort_by_key(|one| (one.revision, one.metadata.creation_timestamp, one.metadata.name.clone()));
@@ -139,7 +142,7 @@ pub async fn sync(
             let name = &revision.metadata.name;
             let patch = Patch::Merge(json!({ "metadata": { "uid": revision.metadata.uid }, "revision": number }));
             let raised = context.client().patch(CONTROLLER_REVISIONS, namespace, name, None, patch).await?;
-            seen(|| context.controller_revisions.get(namespace, name).is_none_or(|one| one.revision == number)).await;
+            seen(|| cache.get(namespace, name).is_none_or(|one| one.revision == number)).await;
             all.retain(|one| one.metadata.name != *name);
             let raised = Arc::new(raised);
             all.push(Arc::clone(&raised));
@@ -150,7 +153,7 @@ pub async fn sync(
             if !owner.stands(context).await? {
                 return Ok(None);
             }
-            let (made, collisions) = make(context, owner, template, &data, number, collisions, hash_label).await?;
+            let (made, collisions) = make(context, cache, owner, template, &data, number, collisions, hash_label).await?;
             all.push(Arc::clone(&made));
             (made, collisions)
         }
@@ -159,7 +162,8 @@ pub async fn sync(
 }
 
 async fn make(
-    context: &Context,
+    context: &BaseContext,
+    cache: &Shared<ControllerRevision>,
     owner: Owner<'_>,
     template: &Value,
     data: &Value,
@@ -185,7 +189,7 @@ async fn make(
         });
         match context.client().create::<ControllerRevision>(CONTROLLER_REVISIONS, &meta.namespace, &body).await {
             Ok(made) => {
-                seen(|| context.controller_revisions.get(&meta.namespace, &name).is_some()).await;
+                seen(|| cache.get(&meta.namespace, &name).is_some()).await;
                 return Ok((Arc::new(made), collisions));
             }
             Err(error) if error.is_already_exists() => {
@@ -216,7 +220,7 @@ fn surplus(
 
 /// Forgets what nobody wants to go back to.
 pub async fn truncate(
-    context: &Context,
+    context: &BaseContext,
     history: &History,
     live: impl Fn(&ControllerRevision) -> bool,
     kept: i64,

@@ -3,14 +3,12 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
-use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Error, queue::WorkQueue, reflector::ObjectKey};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
     model::{Meta, Object},
     shared::Shared,
 };
@@ -23,24 +21,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Keys that want work.
 pub type Queue = Arc<WorkQueue<ObjectKey>>;
 
-/// Says what a controller wants to be told of, and what it then does until it is cancelled.
-pub type Start = fn(&Arc<Context>, CancellationToken) -> BoxFuture<'static, ()>;
-
-/// A controller, and what it cannot do without.
-#[derive(Clone, Copy)]
-pub struct Controller {
-    /// How it begins.
-    pub start: Start,
-    /// Kinds whose shared pictures it decides by.
-    pub reads: &'static [ResourceKey],
-}
-
-impl Controller {
-    /// One that does nothing until these kinds are listed.
-    pub const fn new(start: Start, reads: &'static [ResourceKey]) -> Self {
-        Self { start, reads }
-    }
-}
+/// Registers a controller's event handlers and returns the future that runs it until it is cancelled.
+pub type Start<C> = fn(&Arc<C>, CancellationToken) -> BoxFuture<'static, ()>;
 
 /// What a reconciliation comes to: when the key wants work without news, if it does.
 pub type Reconciled = Result<Option<Duration>, Error>;
@@ -146,12 +128,12 @@ where
 }
 
 /// A controller whose keys are reconciled by a function of the context and a key.
-pub fn controller<Fut>(
-    context: &Arc<Context>,
+pub fn controller<C: Send + Sync + 'static, Fut>(
+    context: &Arc<C>,
     queue: &Queue,
     name: &'static str,
     cancel: CancellationToken,
-    reconcile: fn(Arc<Context>, ObjectKey) -> Fut,
+    reconcile: fn(Arc<C>, ObjectKey) -> Fut,
 ) -> BoxFuture<'static, ()>
 where
     Fut: Future<Output = Reconciled> + Send + 'static,

@@ -10,10 +10,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     model::{Meta, objects},
     run::{self, Reconciled},
 };
+
+context!(Context reads service_accounts, config_maps, namespaces);
 
 const ACCOUNT: &str = "default";
 /// The ConfigMap of each namespace that has the authority's certificate.

@@ -2,7 +2,7 @@
 //!
 //! Controllers say what they want to be told of before anything is followed; then it begins once.
 
-use std::ops::Deref;
+use std::{ops::Deref, sync::Arc};
 
 use futures::future::BoxFuture;
 use kontiki_api::resources::ResourceKey;
@@ -44,11 +44,6 @@ impl<T> Deref for Shared<T> {
 }
 
 impl<T: Object + DeserializeOwned> Shared<T> {
-    /// A reflector of all objects of a kind.
-    pub fn new(client: &Client, key: ResourceKey) -> Self {
-        Self::with(client, key, ReflectorOptions::default(), |_| Vec::new())
-    }
-
     /// A reflector of some objects of a kind, found by the words of an index.
     pub fn with(client: &Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> Self {
         let is_whole = options == ReflectorOptions::default();
@@ -66,6 +61,23 @@ impl<T: Object + DeserializeOwned> Shared<T> {
     /// Calls `listener` with each version of an object that changed.
     pub fn on_version(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
         self.on_change(move |change| change.old.iter().chain(&change.new).for_each(|object| listener(object)));
+    }
+}
+
+/// The change events of an informer, without access to its cache, which may not have synced.
+pub struct Events<T>(Arc<Shared<T>>);
+
+impl<T> Events<T> {
+    /// Hides the cache of `informer`.
+    pub fn new(informer: Arc<Shared<T>>) -> Self {
+        Self(informer)
+    }
+}
+
+impl<T: Object + DeserializeOwned> Events<T> {
+    /// See [`Shared::on_change`].
+    pub fn on_change(&self, listener: impl Fn(&Change<T>) + Send + Sync + 'static) {
+        self.0.on_change(listener);
     }
 }
 

@@ -15,13 +15,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     disruption_target,
     model::Pod,
     pod_control::reference,
     run::{self, Reconciled, gone},
     taints::{Stay, stay},
 };
+
+context!(Context reads nodes, pods);
 
 /// The UID of each pod that is being driven away, and when that was first seen here. The dates of taints do not count: they
 /// may be those of other taints, or older than an outage in which no node could say that it is back.
@@ -58,7 +60,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             taints.filter(|taint| taint.effect == NO_EXECUTE).cloned().collect::<Vec<_>>()
         };
         if taints(change.old.as_ref()) != taints(change.new.as_ref()) {
-            all.pods_on(&change.key.name).iter().for_each(|pod| add.add(pod.metadata.key()));
+            all.pods.on_node(&change.key.name).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
     });
     let (context, since) = (Arc::clone(context), Since::default());

@@ -19,7 +19,13 @@ use serde_json::{Value, json};
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Options, context, metrics, node_lifecycle::Rates, run};
+use crate::{
+    Options,
+    context::{self, Controller, ControllerContext},
+    metrics,
+    node_lifecycle::Rates,
+    run,
+};
 
 /// Longest time until what a test waits for has come about; the clock jumps while nobody works.
 const DEADLINE: Duration = Duration::from_secs(150);
@@ -30,7 +36,7 @@ static METRICS: RwLock<()> = RwLock::const_new(());
 /// Lets controllers work on these objects until the page of metrics has each of these lines, with values that count from now;
 /// returns the page as it is once they have ended.
 pub async fn work_until_counted(
-    controllers: &'static [run::Start],
+    controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     lines: &[&str],
 ) -> String {
@@ -47,14 +53,14 @@ pub async fn work_until_counted(
             None => page.lines().any(|known| known == line),
         };
     let is_counted = || lines.iter().all(|line| has(&page(), line));
-    assert!(lead(together(controllers), Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
+    assert!(lead(erased(controllers), Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
     page()
 }
 
 /// Lets controllers work on these objects until one of them, named by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`, is as wanted.
 /// `documents` are what the API answers at other paths; a Status refuses whatever is asked there, or the method that stands before it.
 pub async fn work_until_changed(
-    controllers: &'static [run::Start],
+    controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     documents: impl IntoIterator<Item = (&'static str, Value)>,
     (collection, name): (&str, &str),
@@ -68,19 +74,19 @@ pub async fn work_until_changed(
 
 /// Lets controllers work for a time; says how often they have asked for a path. `documents` are as above.
 pub async fn asked_within(
-    controllers: &'static [run::Start],
+    controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     documents: impl IntoIterator<Item = (&'static str, Value)>,
     time: Duration,
     path: &str,
 ) -> usize {
-    let asked = paths_asked_within(together(controllers), objects, documents, time).await;
+    let asked = paths_asked_within(erased(controllers), objects, documents, time).await;
     asked.get(path).copied().unwrap_or(0)
 }
 
 /// Lets controllers work for a time, each once it has what it reads; says how often each path was asked for.
 pub async fn paths_asked_within(
-    controllers: Vec<run::Controller>,
+    controllers: Vec<Controller>,
     objects: impl IntoIterator<Item = Value>,
     documents: impl IntoIterator<Item = (&'static str, Value)>,
     time: Duration,
@@ -93,7 +99,11 @@ pub async fn paths_asked_within(
 }
 
 /// Lets controllers work until they make a request, named by `METHOD PATH`; returns its body, or null if they never do.
-pub async fn first_sent(controllers: &'static [run::Start], objects: impl IntoIterator<Item = Value>, request: &str) -> Value {
+pub async fn first_sent(
+    controllers: &'static [run::Start<impl ControllerContext>],
+    objects: impl IntoIterator<Item = Value>,
+    request: &str,
+) -> Value {
     let api = Api::with(objects, []);
     let body = || api.0.lock().sent.get(request).cloned();
     work(controllers, Arc::clone(&api), || body().is_some()).await;
@@ -106,27 +116,30 @@ pub fn frozen(items: &[Value]) -> Value {
 }
 
 /// Lets controllers work on these objects until an event says this; says whether one did.
-pub async fn are_told(controllers: &'static [run::Start], objects: impl IntoIterator<Item = Value>, words: &str) -> bool {
+pub async fn are_told(
+    controllers: &'static [run::Start<impl ControllerContext>],
+    objects: impl IntoIterator<Item = Value>,
+    words: &str,
+) -> bool {
     let api = Api::with(objects, []);
     let is_told = || api.0.lock().all.values().any(|one| one.object["message"] == words);
     work(controllers, Arc::clone(&api), is_told).await
 }
 
 /// Lets controllers work; says whether it came to what was waited for.
-async fn work(controllers: &'static [run::Start], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+async fn work(controllers: &'static [run::Start<impl ControllerContext>], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let _beside_others = METRICS.read().await;
-    lead(together(controllers), api, is_done).await
+    lead(erased(controllers), api, is_done).await
 }
 
-/// Controllers that begin when all kinds are listed.
-fn together(controllers: &[run::Start]) -> Vec<run::Controller> {
-    controllers.iter().map(|start| run::Controller::new(*start, &[])).collect()
+fn erased(controllers: &[run::Start<impl ControllerContext>]) -> Vec<Controller> {
+    controllers.iter().map(|start| Controller::new(*start)).collect()
 }
 
-async fn lead(controllers: Vec<run::Controller>, api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+async fn lead(controllers: Vec<Controller>, api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
     let cancel = CancellationToken::new();
     let leading = cancel.clone();
-    let work = tokio::spawn(async move { context::lead(options(api), &controllers, leading).await });
+    let work = tokio::spawn(async move { context::lead(options(api), controllers, leading).await });
     let done = async {
         while !is_done() {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::BaseContext,
     pages,
     run::{self, Reconciled, gone},
     written::only_version,
@@ -133,13 +133,13 @@ fn secrets_of(pod: &Value) -> BTreeSet<&str> {
 }
 
 /// Begins to look once a day.
-pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("legacy_serviceaccount_token_cleaner");
     queue.add(ObjectKey::new("", "all"));
     run::controller(context, &queue, "legacy_serviceaccount_token_cleaner", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, _key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<BaseContext>, _key: ObjectKey) -> Reconciled {
     let period = SignedDuration::try_from(context.options.legacy_token_clean_up_period).unwrap_or(SignedDuration::MAX);
     clean(context.client(), Clock { now: Timestamp::now(), period }).await?;
     Ok(Some(PERIOD))

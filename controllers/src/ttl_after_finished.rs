@@ -11,11 +11,13 @@ use kontiki_client::{DeleteOptions, PropagationPolicy, reflector::ObjectKey};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     job::Job,
     run::{self, Reconciled, gone},
     written::only_version,
 };
+
+context!(Context reads jobs);
 
 /// How long a Job may stay yet; `None` where that is not limited.
 pub fn left(job: &Job, now: Timestamp) -> Option<Duration> {

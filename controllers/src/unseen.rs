@@ -7,7 +7,9 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{context::Context, model::Meta};
+use crate::{context::context, model::Meta};
+
+context!(Context reads pods);
 
 /// What the pictures have not shown after this time they never will.
 pub const PATIENCE: Duration = Duration::from_secs(300);
@@ -86,9 +88,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{daemon_set, replica_set, run, testing};
+    use crate::{context::Controller, daemon_set, replica_set, testing};
 
-    const SETS: &[run::Start] = &[replica_set::start, daemon_set::start];
+    /// Runs the ReplicaSet and DaemonSet controllers for 30 seconds and counts their requests to `path`.
+    async fn requests(objects: [Value; 2], documents: impl IntoIterator<Item = (&'static str, Value)>, path: &str) -> usize {
+        let controllers = vec![Controller::new(replica_set::start), Controller::new(daemon_set::start)];
+        testing::paths_asked_within(controllers, objects, documents, Duration::from_secs(30)).await.remove(path).unwrap_or(0)
+    }
 
     fn set(kind: &str) -> Value {
         let labels = json!({"app": "web"});
@@ -103,8 +109,8 @@ mod tests {
         replicas["spec"]["replicas"] = json!(1);
         for owner in [replicas, set("DaemonSet")] {
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-            let (stalled, time) = ([("/api/v1/pods", testing::frozen(&[]))], Duration::from_secs(30));
-            let made = testing::asked_within(SETS, [owner.clone(), node], stalled, time, "/api/v1/namespaces/n/pods").await;
+            let stalled = [("/api/v1/pods", testing::frozen(&[]))];
+            let made = requests([owner.clone(), node], stalled, "/api/v1/namespaces/n/pods").await;
             assert_eq!(made, 1, "{owner}");
         }
     }
@@ -120,7 +126,7 @@ mod tests {
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
             let refusal = json!(Status::failure(500, "InternalError", "not now"));
             let documents = [("/api/v1/pods", testing::frozen(&[])), (status, refusal)];
-            let tried = testing::asked_within(SETS, [owner, node], documents, Duration::from_secs(30), status).await;
+            let tried = requests([owner, node], documents, status).await;
             assert!(tried > 1, "{status} was tried {tried} times");
         }
     }

@@ -4,7 +4,7 @@ use kontiki_api::resources::ResourceKey;
 use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};
 use serde_json::{Value, json};
 
-use crate::{context::Context, model::Meta, run::gone};
+use crate::{context::BaseContext, model::Meta, run::gone};
 
 fn is_nothing(value: &Value) -> bool {
     match value {
@@ -42,7 +42,7 @@ pub fn differs(have: &Value, want: &Value) -> bool {
 /// Writes a status where it differs, null for what is to be absent. Returns the version written, if any; that the
 /// object is gone is no error.
 pub async fn write_status(
-    context: &Context,
+    context: &BaseContext,
     key: ResourceKey,
     meta: &Meta,
     have: &Value,

@@ -23,7 +23,7 @@ use super::{
     usage::Tolerances,
 };
 use crate::{
-    context::Context,
+    autoscaler::Context,
     discovery,
     metrics::autoscaler_looked,
     model::{Pod, conditions},

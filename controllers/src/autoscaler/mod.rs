@@ -21,9 +21,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::behavior::Behavior;
 use crate::{
-    context::Context,
+    context::context,
     model::{Meta, objects},
 };
+
+context!(Context reads autoscalers, pods);
 
 /// A HorizontalPodAutoscaler.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

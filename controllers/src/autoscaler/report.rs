@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{HorizontalPodAutoscaler, behavior::Decision};
 use crate::{
-    context::Context,
+    autoscaler::Context,
     model::{Condition, second},
     pod_control::reference,
     written::write_status,

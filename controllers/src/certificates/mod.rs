@@ -30,7 +30,7 @@ const REFUSED_PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// How it begins with the others.
 pub fn start(
-    context: &std::sync::Arc<crate::context::Context>,
+    context: &std::sync::Arc<crate::context::BaseContext>,
     cancel: CancellationToken,
 ) -> futures::future::BoxFuture<'static, ()> {
     Box::pin(run(context.options.client.clone(), context.options.signer.clone(), cancel))

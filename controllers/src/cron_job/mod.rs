@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::plan::job_name;
 use crate::{
-    context::{self, Context},
+    context::context,
+    indexers,
     job::Job,
     metrics,
     model::{Meta, objects},
@@ -31,6 +32,8 @@ use crate::{
     run::{self, Reconciled, gone, seen},
     written::write_status,
 };
+
+context!(Context reads cron_jobs, jobs);
 
 /// Annotation of the time for which a Job was started.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -113,7 +116,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else { return Ok(None) };
-    let mut jobs = context::owned(&context.jobs, &cron_job.metadata);
+    let mut jobs = indexers::owned(&context.jobs, &cron_job.metadata);
     let is_listed = |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
     // A Job may be heard of before the status that lists it.
     if jobs.iter().any(|job| job.ended().is_none() && !is_listed(job)) {

@@ -26,13 +26,16 @@ use self::{
     plan::{ByNode, Observed, Plan},
 };
 use crate::{
-    context::{self, Context},
+    context::context,
+    indexers,
     model::{Meta, Pod, Selector, objects},
     node_lifecycle::Node,
     pod_control::{self, Owner, from_template},
     revisions::{self, REVISION_HASH},
     run::{self, Reconciled, sooner},
 };
+
+context!(Context reads daemon_sets, controller_revisions, nodes, pods);
 
 /// First and longest time for which a failed pod of a node is left as it is.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15 * 60));
@@ -140,11 +143,13 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     }
     let wait = context.unseen.wait_of(&set.metadata);
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-    let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, REVISION_HASH).await?;
+    let history =
+        revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, REVISION_HASH)
+            .await?;
     let Some(history) = history else { return Ok(None) };
     let hash = history.update.metadata.label(REVISION_HASH).to_owned();
     let selects = |pod: &Pod| selector.matches(&pod.metadata.labels);
-    let claim = pod_control::claim(&set.metadata, context::near(&context.pods, &set.metadata), selects);
+    let claim = pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
     let pods = by_node(pod_control::enact(&context, owner, PODS, claim, &[]).await?);
     let placement = Placement::of(&set.spec.template);
     let nodes = context.nodes.list().iter().map(|node| (node.metadata.name.clone(), placement.suits(node))).collect();
@@ -157,7 +162,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         failures.note(uid, pod.target_node(), now);
     }
     let acted = act(&context, &set, owner, &plan, &hash).await;
-    let pods = by_node(context::owned(&context.pods, &set.metadata));
+    let pods = by_node(indexers::owned(&context.pods, &set.metadata));
     let (mut status, later) = status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
     if wait.is_some() {
         // The pods are counted, but nothing was done about what the set wants.
@@ -211,8 +216,8 @@ async fn act(context: &Context, set: &DaemonSet, owner: Owner<'_>, plan: &Plan, 
         pod
     };
     let pods: Vec<_> = plan.create.iter().take(pod_control::BURST_MAX).map(pod).collect();
-    let (_, created) = pod_control::create_all(context, owner, &pods).await;
-    let deleted = pod_control::delete_all(context, owner, &plan.delete).await;
+    let (_, created) = pod_control::create_all(context, &context.pods, owner, &pods).await;
+    let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     match created {
         // Nothing more will come to be there.
         Err(error) if error.is_namespace_terminating() => deleted,

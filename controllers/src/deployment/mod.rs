@@ -20,11 +20,14 @@ use tokio_util::sync::CancellationToken;
 
 use self::{rolling::Member, rollout::Rollout};
 use crate::{
-    context::{self, Context},
+    context::context,
+    indexers,
     model::{Selector, Workload},
     pod_control::{self, Owner},
     run::{self, Reconciled},
 };
+
+context!(Context reads deployments, replica_sets, pods);
 
 /// Number of a rollout, on Deployments and ReplicaSets.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -79,7 +82,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         owner.tell(&context, EventType::Warning, "SelectingAll", message);
         return Ok(None);
     }
-    let near = context::near(&context.replica_sets, &deployment.metadata);
+    let near = indexers::near(&context.replica_sets, &deployment.metadata);
     let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| deployment.selects(&set.metadata.labels));
     let mut sets = pod_control::enact(&context, owner, REPLICA_SETS, claim, &[]).await?;
     sets.sort_by_key(|set| (set.metadata.creation_timestamp, set.metadata.name.clone()));

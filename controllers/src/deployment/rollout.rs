@@ -13,7 +13,8 @@ use super::{
     status, template,
 };
 use crate::{
-    context::{self, Context},
+    deployment::Context,
+    indexers,
     model::Workload,
     pod_control::Owner,
     run::{gone, seen},
@@ -116,7 +117,7 @@ impl Rollout<'_> {
             self.scale(set, 0, bounds).await?;
             shrunk = true;
         }
-        let alive = |set: &Arc<Workload>| context::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended());
+        let alive = |set: &Arc<Workload>| indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended());
         // A set may count pods that the picture of pods does not show yet.
         if shrunk || self.old.iter().any(|set| set.count("replicas") > 0 || alive(set)) {
             return Ok(());
@@ -247,7 +248,7 @@ impl Rollout<'_> {
         }
         let Some(settings) = settings else { return Ok(()) };
         for set in self.old.iter_mut().chain(&mut self.new) {
-            let pods = context::owned(&self.context.pods, &set.metadata);
+            let pods = indexers::owned(&self.context.pods, &set.metadata);
             if let Some((mark, value)) =
                 rollback::next_mark(set, self.deployment.spec.replicas, &pods, settings, Timestamp::now())
             {

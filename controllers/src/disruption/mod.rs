@@ -23,12 +23,14 @@ use self::{
     workloads::{other_sizes, size},
 };
 use crate::{
-    context::Context,
+    context::context,
     model::{Condition, Meta, Pod, Selector, conditions, objects},
     pod_control::reference,
     run::{self, Reconciled},
     written::write_status,
 };
+
+context!(Context reads budgets, deployments, replica_sets, replication_controllers, stateful_sets, pods);
 
 /// After this time the size of a workload is asked for again that could not be told.
 const SIZE_RETRY: Duration = Duration::from_secs(60);

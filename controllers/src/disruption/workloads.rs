@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    context::Context,
     discovery,
+    disruption::Context,
     model::{Meta, OwnerReference, Pod},
     scale,
 };

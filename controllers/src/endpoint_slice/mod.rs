@@ -22,12 +22,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::arrange::{Arrangement, Group};
 use crate::{
-    context::Context,
+    context::{BaseContext, context},
     model::{Labels, Meta, Pod, objects},
     node_lifecycle::Node,
     pod_control::{Owner, reference},
     run::{self, Reconciled, gone, seen},
+    shared::Shared,
 };
+
+context!(Context reads endpoint_slices, services, nodes, pods);
 
 /// Label that names a slice's Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -117,7 +120,7 @@ objects!(Service, Slice);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::tell_own(&context.services, &queue);
-    tell_services(context, &queue);
+    tell_services(&context.services, &context.pods, &queue);
     tell_those_near(context, &queue);
     let add = Arc::clone(&queue);
     context.endpoint_slices.on_version(move |slice| {
@@ -134,9 +137,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// Queues the Services of each pod of which something changes that they are told.
-pub fn tell_services(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
-    let (all, add) = (Arc::clone(context), Arc::clone(queue));
-    context.pods.on_change(move |change| {
+pub fn tell_services(services: &Arc<Shared<Service>>, pods: &Shared<Pod>, queue: &Arc<WorkQueue<ObjectKey>>) {
+    let (all, add) = (Arc::clone(services), Arc::clone(queue));
+    pods.on_change(move |change| {
         let told = |pod: &Pod| {
             let meta = &pod.metadata;
             (
@@ -151,7 +154,7 @@ pub fn tell_services(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) 
         if change.old.as_deref().map(told) == change.new.as_deref().map(told) {
             return;
         }
-        let services = all.services.in_namespace(&change.key.namespace);
+        let services = all.in_namespace(&change.key.namespace);
         for pod in change.old.iter().chain(&change.new) {
             let selecting = services.iter().filter(|service| service.selects(&pod.metadata.labels));
             selecting.for_each(|service| add.add(service.metadata.key()));
@@ -208,7 +211,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     };
     let pods = context.pods.in_namespace(&key.namespace);
     let mut groups = endpoint::wanted(&service, &pods, &|name| context.nodes.get("", name));
-    let existing = context.slices_of(&key.namespace, &key.name);
+    let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
     let existing = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
     let (existing, others) = of_owner(existing, &service.metadata);
     if topology::is_asked(&service.metadata) {
@@ -232,7 +235,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let owner = Owner { key: SERVICES, meta: &service.metadata };
     let frame = Frame { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
-    if let Err(error) = write(&context, &frame, arrangement).await {
+    if let Err(error) = write(&context, &context.endpoint_slices, &frame, arrangement).await {
         if !error.is_namespace_terminating() && !error.is_conflict() {
             let words = format!("Error updating Endpoint Slices for Service {key}: {error}");
             context.recorder.by("endpoint-slice-controller").event(
@@ -296,7 +299,12 @@ fn replacing(have: &Labels, want: &Labels) -> Value {
 }
 
 /// Writes what differs.
-pub async fn write(context: &Context, frame: &Frame<'_>, arrangement: Arrangement) -> Result<(), Error> {
+pub async fn write(
+    context: &BaseContext,
+    cache: &Shared<Slice>,
+    frame: &Frame<'_>,
+    arrangement: Arrangement,
+) -> Result<(), Error> {
     let namespace = &frame.owner.meta.namespace;
     let client = context.client();
     for (slice, endpoints) in arrangement.keep {
@@ -328,7 +336,7 @@ pub async fn write(context: &Context, frame: &Frame<'_>, arrangement: Arrangemen
                 let shown = |now: &Slice| {
                     now.metadata.resource_version != meta.resource_version || now.metadata.resource_version == version
                 };
-                seen(|| context.endpoint_slices.get(namespace, &meta.name).is_none_or(|now| shown(&now))).await;
+                seen(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now))).await;
             }
             Err(error) => gone(Err(error))?,
         }
@@ -348,7 +356,7 @@ pub async fn write(context: &Context, frame: &Frame<'_>, arrangement: Arrangemen
         let made: Slice = client.create(ENDPOINT_SLICES, namespace, &body).await?;
         (frame.changed)("create");
         // Else the next look would make it again.
-        seen(|| context.endpoint_slices.get(namespace, &made.metadata.name).is_some()).await;
+        seen(|| cache.get(namespace, &made.metadata.name).is_some()).await;
     }
     for slice in arrangement.delete {
         let meta = &slice.metadata;

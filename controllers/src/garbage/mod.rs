@@ -31,7 +31,7 @@ use self::{
     graph::{FOREGROUND, Graph, Node, ORPHAN, Owner, Verdict},
 };
 use crate::{
-    context::Context,
+    context::BaseContext,
     discovery::{self, Served},
     model::{Bare, OwnerReference},
     pod_control::reference,
@@ -56,7 +56,7 @@ struct Follower {
 }
 
 struct Collector {
-    context: Arc<Context>,
+    context: Arc<BaseContext>,
     graph: Mutex<Graph>,
     /// Kinds that are served, by group and kind.
     kinds: Mutex<HashMap<(String, String), ResourceKey>>,
@@ -75,8 +75,8 @@ fn is_collected(served: &Served) -> bool {
     served.can("delete") && served.can("list") && served.can("watch") && !is_event
 }
 
-/// Begins to collect.
-pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+/// Starts the garbage collector. It declares no kinds, because it must keep working when one of them cannot be listed.
+pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let collector = Arc::new(Collector {
         context: Arc::clone(context),
         graph: Mutex::default(),
@@ -86,7 +86,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         news: Notify::new(),
         discovered: Notify::new(),
     });
-    let own: Vec<_> = context.followed().into_iter().filter(|kind| kind.is_whole()).collect();
+    let own: Vec<_> = context.informers.all().into_iter().filter(|kind| kind.is_whole()).collect();
     let known: Vec<_> = own.iter().map(|kind| kind.key()).collect();
     own.into_iter().for_each(|kind| collector.listen(kind));
     Box::pin(async move {

@@ -17,7 +17,8 @@ use super::{
     status::settle,
 };
 use crate::{
-    context::{self, Context},
+    indexers,
+    job::Context,
     metrics,
     model::Pod,
     pod_control::{self, Owner, from_template},
@@ -56,7 +57,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
     let owner = Owner { key: JOBS, meta: &job.metadata };
-    let claim = pod_control::claim(&job.metadata, context::near(&context.pods, &job.metadata), |pod: &Pod| {
+    let claim = pod_control::claim(&job.metadata, indexers::near(&context.pods, &job.metadata), |pod: &Pod| {
         selector.matches(&pod.metadata.labels)
     });
     let adopted = !claim.adopt.is_empty();
@@ -138,12 +139,12 @@ fn tell_end(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status:
 
 /// Creates and deletes; says how many pods came to be, and how many stay because their finalizers do.
 async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> (usize, i64, Result<(), Error>) {
-    let deleted = pod_control::delete_all(context, owner, &plan.delete).await;
+    let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     let released = release(context, &plan.remove).await;
     let removable: Vec<_> = plan.remove.iter().filter(|pod| released.contains(&pod.metadata.uid)).cloned().collect();
-    let removed = pod_control::delete_all(context, owner, &removable).await;
+    let removed = pod_control::delete_all(context, &context.pods, owner, &removable).await;
     let pods: Vec<_> = plan.create.iter().map(|seat| body(job, owner, *seat)).collect();
-    let (made, created) = pod_control::create_all(context, owner, &pods).await;
+    let (made, created) = pod_control::create_all(context, &context.pods, owner, &pods).await;
     let created = match created {
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
@@ -227,7 +228,7 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
         let Some(job) = change.old.as_ref().or(change.new.as_ref()) else { return };
         // A list shows one that was made anew as a change of the one before it.
         if change.new.as_ref().is_none_or(|new| new.ended().is_some() || new.metadata.uid != job.metadata.uid) {
-            context::owned(&all.pods, &job.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
+            indexers::owned(&all.pods, &job.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
     });
     run::controller(context, &queue, "job_orphan_pods", cancel, reconcile_orphan)

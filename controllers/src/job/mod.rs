@@ -26,9 +26,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::policy::{FailurePolicy, SuccessPolicy};
 use crate::{
-    context::Context,
+    context::context,
     model::{Condition, Meta, Selector, objects},
 };
+
+context!(Context reads jobs, pods);
 
 /// Finalizer of pods that have not been counted.
 pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{COMPLETION_INDEX, TRACKING, start, start_orphans};
 use crate::{
-    context::Context,
+    job::Context,
     run::seen,
     testing::{self, frozen},
 };

@@ -32,11 +32,13 @@ use self::{
     zones::Pacer,
 };
 use crate::{
-    context::Context,
+    context::context,
     model::{Condition, Meta, Pod, objects, second},
     pod_control::reference,
     run::{self, Reconciled, gone},
 };
+
+context!(Context reads nodes, leases, pods);
 
 /// How often a node is looked at without news.
 const LOOK: Duration = Duration::from_secs(5);
@@ -210,7 +212,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
         return Ok(Some(SOON));
     }
     if node.condition("Ready").is_some_and(|ready| ready.status == "Unknown") {
-        for pod in context.pods_on(&key.name).iter().filter(|pod| pod.is_ready()) {
+        for pod in context.pods.on_node(&key.name).iter().filter(|pod| pod.is_ready()) {
             not_ready(&context, pod, now).await?;
         }
     }

@@ -21,11 +21,13 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::context,
     model::{Condition, Meta, conditions, objects},
     run::{self, Reconciled, gone},
     written::write_status,
 };
+
+context!(Context reads service_cidrs, ip_addresses, services);
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";

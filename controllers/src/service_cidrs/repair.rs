@@ -19,7 +19,7 @@ use kontiki_client::{
 use serde_json::{Value, json};
 
 use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
-use crate::{context::Context, endpoint_slice::Service, model::Meta, pod_control::reference, run::gone};
+use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::gone, service_cidrs::Context};
 
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 /// How often they are compared.

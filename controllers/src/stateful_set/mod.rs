@@ -22,12 +22,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::plan::{Action, Observed, POD_NAME};
 use crate::{
-    context::{self, Context},
+    context::context,
+    indexers,
     model::{Meta, Pod, Selector, objects},
     pod_control::{self, Owner, from_template},
     revisions::{self, History, REVISION_HASH},
     run::{self, Reconciled, gone, seen},
 };
+
+context!(Context reads stateful_sets, controller_revisions, claims, pods);
 
 /// Label of a revision's hash.
 const HASH_LABEL: &str = "controller.kubernetes.io/hash";
@@ -121,10 +124,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
-    let claim = pod_control::claim(meta, context::near(&context.pods, meta), |pod: &Pod| is_member(&set, &pod.metadata));
+    let claim = pod_control::claim(meta, indexers::near(&context.pods, meta), |pod: &Pod| is_member(&set, &pod.metadata));
     let pods = pod_control::enact(&context, owner, PODS, claim, &[]).await?;
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-    let history = revisions::sync(&context, owner, selector, &set.spec.template, collisions, HASH_LABEL).await?;
+    let history =
+        revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, HASH_LABEL)
+            .await?;
     let Some(history) = history else { return Ok(None) };
     let update = history.update.metadata.name.clone();
     let current = set.status["currentRevision"].as_str().and_then(|name| history.named(name));
@@ -140,7 +145,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
         acted => acted?,
     }
-    let pods = context::owned(&context.pods, meta);
+    let pods = indexers::owned(&context.pods, meta);
     let live = |one: &revisions::ControllerRevision| {
         let name = &one.metadata.name;
         *name == update || (!complete && *name == current) || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
@@ -152,7 +157,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 /// Writes the status that the pods amount to, and returns it.
 async fn report(context: &Context, set: &StatefulSet, names: (&str, &str), collisions: i64) -> Result<Value, Error> {
     let meta = &set.metadata;
-    let pods = context::owned(&context.pods, meta);
+    let pods = indexers::owned(&context.pods, meta);
     let status = status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
     if status::differs(&set.status, &status) {
         let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });

@@ -17,12 +17,15 @@ use super::{
     binding::{BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimStep, VolumeStep, claim_step, is_news_for, quantity, volume_step},
 };
 use crate::{
-    context::Context,
+    context::context,
     model::Pod,
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
     written::write_status,
 };
+
+context!(Context reads claims, volumes, storage_classes, pods);
+context!(VolumeContext reads volumes, claims);
 
 /// Annotations that tell a provisioner of a claim that waits for it.
 pub const PROVISIONER: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
@@ -116,7 +119,7 @@ fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep,
 }
 
 /// Begins to keep volumes' phases.
-pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_phase");
     run::tell_own(&context.volumes, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
@@ -125,7 +128,7 @@ pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFu
         if !claim.spec.volume_name.is_empty() {
             add.add(ObjectKey::new("", claim.spec.volume_name.clone()));
         }
-        all.volumes_for(meta).iter().for_each(|volume| add.add(volume.metadata.key()));
+        all.volumes.for_claim(meta).iter().for_each(|volume| add.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "persistentvolume_phase", cancel, reconcile_volume)
 }
@@ -160,7 +163,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
         }
         ClaimStep::Pending(reason, message) => {
             unbound(&context, &claim, "Pending").await?;
-            match waiting_for(&context.pods_with(&claim.metadata)).filter(|_| reason == "WaitForFirstConsumer") {
+            match waiting_for(&context.pods.with_claim(&claim.metadata)).filter(|_| reason == "WaitForFirstConsumer") {
                 Some(message) => tell(EventType::Normal, "WaitForPodScheduled", message),
                 None => tell(EventType::Normal, reason, message),
             }
@@ -267,7 +270,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &fresh.metadata, &fresh.status, &want).await.map(drop)
 }
 
-async fn reconcile_volume(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let claim = match &volume.spec.claim_ref {
         // The picture of a claim may be younger or older than the volume's: what seems gone is asked for.
@@ -358,7 +361,7 @@ mod tests {
                 assert!(context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await.is_ok());
             })
         }
-        const BOTH: &[run::Start] = &[start, restore];
+        const BOTH: &[run::Start<Context>] = &[start, restore];
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"volumeName": "v"},
             "metadata": {"name": "c", "namespace": "n", "annotations": {BIND_COMPLETED: "yes"}}});
         let is_bound = |claim: &Value| claim["status"]["phase"] == "Bound";

@@ -21,12 +21,15 @@ use super::{
     protection::{protect, write},
 };
 use crate::{
-    context::Context,
+    context::context,
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
     written::{only_version, write_status},
 };
+
+context!(Context reads claims, volumes, storage_classes, nodes);
+context!(VolumeContext reads volumes, claims, nodes);
 
 /// What a StorageClass names to have such volumes.
 pub const NAME: &str = "kontiki.io/local";
@@ -47,12 +50,12 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 }
 
 /// Begins to delete them.
-pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::tell_own(&context.volumes, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.claims.on_version(move |claim| {
-        all.volumes_for(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
+        all.volumes.for_claim(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "local_volume_deleter", cancel, reconcile_volume)
 }
@@ -214,13 +217,13 @@ fn step(volume: &Volume) -> Step {
 }
 
 /// Whether a volume's claim has left it. Its phase says so for a moment more after it was freed, or given to another.
-fn is_left(context: &Context, volume: &Volume) -> bool {
+fn is_left(context: &VolumeContext, volume: &Volume) -> bool {
     let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else { return false };
     let claim = context.claims.get(&held.namespace, &held.name).filter(|claim| claim.metadata.uid == held.uid);
     claim.is_none_or(|claim| !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name)
 }
 
-async fn reconcile_volume(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let meta = &volume.metadata;
     match step(&volume) {
@@ -240,7 +243,7 @@ async fn reconcile_volume(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
 }
 
-async fn take_away(context: &Context, volume: &Volume) -> Result<(), Error> {
+async fn take_away(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
     let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE));
     if context.nodes.get("", node).is_none() {
         // A node that has left the cluster has taken its folders along.

@@ -13,12 +13,16 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    context::Context,
+    context::{BaseContext, context},
     model::{Meta, Pod, Volume as PodVolume},
     pod_control::Owner,
     run::{self, Reconciled, gone},
     volume::{Claim, Volume},
 };
+
+context!(Context reads claims, pods);
+context!(VolumeContext reads volumes);
+context!(ClassContext reads attributes_classes, volumes, claims);
 
 const CLAIM: &str = "kubernetes.io/pvc-protection";
 const VOLUME: &str = "kubernetes.io/pv-protection";
@@ -106,7 +110,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let (mut changes, mut again) = (Vec::new(), None);
     for claim in context.claims.in_namespace(&key.namespace) {
         let meta = &claim.metadata;
-        let in_use = meta.is_deleted() && context.pods_with(meta).iter().any(|pod| holds(pod, meta));
+        let in_use = meta.is_deleted() && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
         changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
     }
     if changes.iter().any(|(claim, _)| claim.metadata.is_deleted()) {
@@ -134,7 +138,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 }
 
 /// Begins to protect volumes.
-pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pv_protection");
     run::tell_own(&context.volumes, &queue);
     run::controller(context, &queue, "pv_protection", cancel, |context, key| async move {
@@ -145,7 +149,7 @@ pub fn start_volumes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFu
 }
 
 /// Begins to protect classes of attributes.
-pub fn start_classes(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_classes(context: &Arc<ClassContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("volumeattributesclass_protection");
     run::tell_own(&context.attributes_classes, &queue);
     let add = Arc::clone(&queue);
@@ -179,7 +183,7 @@ fn class_of_volume(volume: &Volume) -> Option<&str> {
 }
 
 /// Writes the finalizers that an object ought to have, if others than it has.
-pub async fn write(context: &Context, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
+pub async fn write(context: &BaseContext, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
     let Some(finalizers) = finalizers else { return Ok(()) };
     let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers } }));
     gone(context.client().patch::<Value>(key, &meta.namespace, &meta.name, None, patch).await.map(drop))
@@ -197,7 +201,7 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
     // A claim that is gone was a pod's own, or had the name that this needs.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {
-            all.pods_with(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
+            all.pods.with_claim(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
         }
     });
     run::controller(context, &queue, "ephemeral_volume", cancel, reconcile_ephemeral)
@@ -324,7 +328,7 @@ mod tests {
                 assert!(context.client().delete(PERSISTENT_VOLUME_CLAIMS, "n", "p-v", &options).await.is_ok());
             })
         }
-        const BOTH: &[run::Start] = &[start_ephemeral, collect];
+        const BOTH: &[run::Start<Context>] = &[start_ephemeral, collect];
         let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
         testing::work_until_changed(BOTH, pod_made_anew(), [], ("v1/persistentvolumeclaims", "n/p-v"), is_own).await;
     }

@@ -21,8 +21,9 @@ use super::{
     marks,
 };
 use crate::{
-    context::{self, Context},
+    deployment::Context,
     deployment::{HASH, revision, rollout::patch_set},
+    indexers,
     model::{Condition, Pod, Workload},
     pod_control::Owner,
     run::gone,
@@ -54,7 +55,7 @@ pub async fn reconcile(
 ) -> Result<Option<Duration>, Error> {
     let Some(settings) = Settings::parse(&deployment.metadata).0 else { return Ok(None) };
     if let Some(target) = super::target(old).filter(|_| super::is_on_probation(deployment, new)) {
-        let mut pods = context::owned(&context.pods, &new.metadata);
+        let mut pods = indexers::owned(&context.pods, &new.metadata);
         pods.retain(|pod| pod.is_active());
         pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
         let attempts = attempts(context, &pods).await;

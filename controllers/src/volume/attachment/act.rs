@@ -18,12 +18,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Attachment, Plan, Volume, is_exclusive, needs_volumes, plan, unique_name};
 use crate::{
-    context::Context,
+    context::context,
     model::Pod,
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Queue, Reconciled, gone, seen},
 };
+
+context!(Context reads attachments, storage_drivers, volumes, claims, nodes, pods);
 
 /// A node that does not answer has this long to give a volume back; then it is taken, as Kubernetes does it.
 const UNMOUNT_MAX: Duration = Duration::from_secs(360);
@@ -95,7 +97,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     // A claim may be the last to say that it is bound.
     let (tell, all) = (add(&queue), Arc::clone(context));
     context.claims.on_change(move |change| {
-        change.new.iter().flat_map(|claim| all.pods_with(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
+        change.new.iter().flat_map(|claim| all.pods.with_claim(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
     });
     // A volume that is bound, or free again, may be wanted by pods that wait for it.
     let (tell, all) = (add(&queue), Arc::clone(context));
@@ -155,9 +157,9 @@ struct Look {
 }
 
 async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -> Reconciled {
-    let (node, pods) = (context.nodes.get("", &key.name), context.pods_on(&key.name));
+    let (node, pods) = (context.nodes.get("", &key.name), context.pods.on_node(&key.name));
     let wanted = if node.is_some() { wanted(&context, &pods) } else { BTreeMap::new() };
-    let here = context.attachments_to(&key.name);
+    let here = context.attachments.on_node(&key.name);
     let look = Look { context, memory, node: key.name, pods };
     let name = |attachment: &Attachment| name_of(&look.context, node.as_deref(), attachment);
     let mut plan = plan(node.as_deref(), &wanted, &here, name, |volume| look.is_elsewhere(volume));
@@ -179,7 +181,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
 impl Look {
     /// Whether another node has a volume.
     fn is_elsewhere(&self, volume: &Volume) -> bool {
-        let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments_of(source));
+        let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments.of_source(&self.context.volumes, source));
         all.any(|attachment| attachment.spec.node_name != self.node)
     }
 
@@ -368,7 +370,7 @@ mod tests {
                 assert!(context.client().patch::<Value>(claims, "n", "c", Some("status"), patch).await.is_ok());
             })
         }
-        const BOTH: &[run::Start] = &[start, bind];
+        const BOTH: &[run::Start<Context>] = &[start, bind];
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
             "spec": {"nodeName": "a", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});

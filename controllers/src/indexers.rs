@@ -1,0 +1,150 @@
+//! Index functions of the informer caches, and the lookups that use them.
+
+use std::sync::Arc;
+
+use kontiki_client::reflector::Reflector;
+use serde::de::DeserializeOwned;
+
+use crate::{
+    device_taint_eviction::DeviceSlice,
+    endpoint_slice::Slice,
+    model::{Meta, Object, Pod},
+    resource_claim::ResourceClaim,
+    shared::Shared,
+    volume::{DriverSource, Volume, attachment::Attachment},
+};
+
+/// For a cache without an index.
+pub fn no_keys<T>(_: &T) -> Vec<String> {
+    Vec::new()
+}
+
+/// Includes the namespace: an object can name any UID as its owner, but the reference is valid only in the owner's namespace.
+fn owner_key(namespace: &str, uid: &str) -> String {
+    format!("owner/{namespace}/{uid}")
+}
+
+fn orphan_key(namespace: &str) -> String {
+    format!("orphan/{namespace}")
+}
+
+/// The controller of an object or, for an orphan, its namespace.
+pub fn owner_keys<T: Object>(object: &T) -> Vec<String> {
+    let meta = object.metadata();
+    vec![meta.controller().map_or_else(|| orphan_key(&meta.namespace), |owner| owner_key(&meta.namespace, &owner.uid))]
+}
+
+/// The Service that an EndpointSlice is labelled with.
+pub fn service_keys(slice: &Slice) -> Vec<String> {
+    let service = slice.metadata.label(crate::endpoint_slice::SERVICE_NAME);
+    vec![format!("service/{}/{service}", slice.metadata.namespace)]
+}
+
+/// A pod's controller, node and PersistentVolumeClaims.
+pub fn pod_keys(pod: &Pod) -> Vec<String> {
+    let mut keys = owner_keys(pod);
+    if !pod.spec.node_name.is_empty() {
+        keys.push(format!("node/{}", pod.spec.node_name));
+    }
+    keys.extend(pod.claims().map(|claim| format!("claim/{claim}")));
+    keys
+}
+
+fn source_key(source: &DriverSource) -> String {
+    format!("source/{}/{}", source.driver, source.volume_handle)
+}
+
+/// A PersistentVolume's claim and CSI volume handle.
+pub fn volume_keys(volume: &Volume) -> Vec<String> {
+    let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
+    claim.chain(volume.spec.csi.iter().map(source_key)).collect()
+}
+
+fn pool_key(driver: &str, pool: &str) -> String {
+    format!("pool/{driver}/{pool}")
+}
+
+/// A ResourceClaim's controller and the pools of its allocated devices.
+pub fn claim_keys(claim: &ResourceClaim) -> Vec<String> {
+    let mut keys = owner_keys(claim);
+    keys.extend(claim.devices().map(|device| pool_key(&device.driver, &device.pool)));
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// A ResourceSlice's pool.
+pub fn device_slice_keys(slice: &DeviceSlice) -> Vec<String> {
+    vec![pool_key(&slice.spec.driver, &slice.spec.pool.name)]
+}
+
+/// A VolumeAttachment's node and PersistentVolume.
+pub fn attachment_keys(attachment: &Attachment) -> Vec<String> {
+    let spec = &attachment.spec;
+    vec![format!("node/{}", spec.node_name), format!("volume/{}", spec.source.persistent_volume_name)]
+}
+
+/// Objects that an owner controls, and the orphans in its namespace.
+pub fn near<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
+    let mut found = owned(reflector, owner);
+    found.extend(reflector.indexed(&orphan_key(&owner.namespace)));
+    found
+}
+
+/// Objects that an owner controls.
+pub fn owned<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
+    reflector.indexed(&owner_key(&owner.namespace, &owner.uid))
+}
+
+impl Shared<Pod> {
+    /// Pods bound to a node.
+    pub fn on_node(&self, node: &str) -> Vec<Arc<Pod>> {
+        self.indexed(&format!("node/{node}"))
+    }
+
+    /// Pods that use a PersistentVolumeClaim.
+    pub fn with_claim(&self, claim: &Meta) -> Vec<Arc<Pod>> {
+        self.indexed(&format!("claim/{}", claim.key()))
+    }
+}
+
+impl Shared<Volume> {
+    /// PersistentVolumes that refer to a claim.
+    pub fn for_claim(&self, claim: &Meta) -> Vec<Arc<Volume>> {
+        self.indexed(&format!("claim/{}", claim.key()))
+    }
+}
+
+impl Shared<Attachment> {
+    /// VolumeAttachments of a node.
+    pub fn on_node(&self, node: &str) -> Vec<Arc<Attachment>> {
+        self.indexed(&format!("node/{node}"))
+    }
+
+    /// VolumeAttachments of a CSI volume, through every PersistentVolume that refers to it.
+    pub fn of_source(&self, volumes: &Shared<Volume>, source: &DriverSource) -> Vec<Arc<Attachment>> {
+        let volumes = volumes.indexed(&source_key(source));
+        volumes.iter().flat_map(|volume| self.indexed(&format!("volume/{}", volume.metadata.name))).collect()
+    }
+}
+
+impl Shared<DeviceSlice> {
+    /// ResourceSlices of a device pool.
+    pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<DeviceSlice>> {
+        self.indexed(&pool_key(driver, pool))
+    }
+}
+
+impl Shared<ResourceClaim> {
+    /// ResourceClaims with devices allocated from a pool.
+    pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
+        self.indexed(&pool_key(driver, pool))
+    }
+}
+
+impl Shared<Slice> {
+    /// EndpointSlices labelled with a Service's name.
+    pub fn of_service(&self, namespace: &str, service: &str) -> Vec<Arc<Slice>> {
+        self.indexed(&format!("service/{namespace}/{service}"))
+    }
+}

@@ -1,0 +1,194 @@
+//! The shared informers, one for each kind, and the only way to obtain them.
+//!
+//! Invariant: a cache is reachable only through [`Dependencies`], which adds its kind to those that the controller waits for.
+//! A controller therefore cannot mistake a cache that has not synced for an empty one.
+
+use std::sync::Arc;
+
+use kontiki_api::resources::{
+    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS,
+    HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
+    POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
+    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS, VOLUME_ATTRIBUTES_CLASSES,
+};
+use kontiki_client::{Client, reflector::ReflectorOptions};
+use serde::de::DeserializeOwned;
+
+use crate::{
+    autoscaler::HorizontalPodAutoscaler,
+    context::BaseContext,
+    cron_job::CronJob,
+    daemon_set::DaemonSet,
+    device_taint_eviction::DeviceSlice,
+    disruption::PodDisruptionBudget,
+    endpoint_slice::{Service, Slice},
+    endpoints::Endpoints,
+    indexers,
+    job::Job,
+    model::{Bare, Object, Pod, ReplicationController, Workload},
+    namespace::Namespace,
+    node_lifecycle::{Lease, Node},
+    resource_claim::ResourceClaim,
+    resource_quota::ResourceQuota,
+    revisions::ControllerRevision,
+    service_account::{ConfigMap, ROOT_CA},
+    service_cidrs::{IpAddress, ServiceCidr},
+    shared::{Events, Followed, Shared},
+    stateful_set::StatefulSet,
+    volume::{
+        Claim, StorageClass, Volume,
+        attachment::{Attachment, Driver},
+    },
+};
+
+/// Defines the informers from rows of `name: Object = resource, list options, index function;`.
+macro_rules! informers {
+    ($($(#[$doc:meta])* $name:ident: $object:ty = $key:expr, $options:expr, $index:expr;)*) => {
+        /// Every shared informer. The fields are private so that only [`Dependencies`] hands them out.
+        pub struct Informers {
+            $($name: Arc<Shared<$object>>,)*
+        }
+
+        impl Informers {
+            /// Creates the informers without starting them.
+            pub fn new(client: &Client) -> Self {
+                Self { $($name: Arc::new(Shared::with(client, $key, $options, $index)),)* }
+            }
+
+            /// Every informer, through an interface that gives no access to its cache.
+            pub fn all(&self) -> Vec<&dyn Followed> {
+                vec![$(&*self.$name),*]
+            }
+        }
+
+        /// The object type of each informer under the informer's name, so that a declaration needs only the name.
+        #[allow(non_camel_case_types)]
+        pub mod object {
+            use super::*;
+            $($(#[$doc])* pub type $name = $object;)*
+        }
+
+        /// A [`Selector`] for each informer.
+        pub mod select {
+            use super::*;
+            $($(#[$doc])* pub fn $name() -> Selector<$object> {
+                Selector(|informers| &informers.$name)
+            })*
+        }
+    };
+}
+
+/// Identifies an informer to [`Dependencies`]. It gives no access to the informer by itself.
+pub struct Selector<T>(fn(&Informers) -> &Arc<Shared<T>>);
+
+/// Hands out informers to one controller and records which of them must sync before it runs.
+pub struct Dependencies {
+    base: Arc<BaseContext>,
+    required: Vec<Arc<dyn Followed>>,
+}
+
+impl Dependencies {
+    /// Starts with no required kinds.
+    pub fn new(base: &Arc<BaseContext>) -> Self {
+        Self { base: Arc::clone(base), required: Vec::new() }
+    }
+
+    /// The part of the context that all controllers share.
+    pub fn base(&self) -> Arc<BaseContext> {
+        Arc::clone(&self.base)
+    }
+
+    /// Returns an informer with its cache, and makes the controller wait for its initial list.
+    pub fn read<T: Object + DeserializeOwned>(&mut self, selector: &Selector<T>) -> Arc<Shared<T>> {
+        let informer = selector.0(&self.base.informers);
+        self.required.push(Arc::<Shared<T>>::clone(informer));
+        Arc::clone(informer)
+    }
+
+    /// Returns an informer's change events without its cache. The controller does not wait for this kind.
+    pub fn events<T>(&self, selector: &Selector<T>) -> Events<T> {
+        Events::new(Arc::clone(selector.0(&self.base.informers)))
+    }
+
+    /// Waits until every informer that [`Self::read`] returned has synced or stopped.
+    pub async fn synced(self) {
+        for informer in self.required {
+            informer.synced().await;
+        }
+    }
+}
+
+fn all() -> ReflectorOptions {
+    ReflectorOptions::default()
+}
+
+fn within(namespace: &str) -> ReflectorOptions {
+    ReflectorOptions { namespace: namespace.to_owned(), ..ReflectorOptions::default() }
+}
+
+fn named(name: &str) -> ReflectorOptions {
+    ReflectorOptions { field_selector: format!("metadata.name={name}"), ..ReflectorOptions::default() }
+}
+
+informers! {
+    /// Pods, by owner, by node, by claim; those without an owner by namespace.
+    pods: Pod = PODS, all(), indexers::pod_keys;
+    /// ReplicaSets, by owner.
+    replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;
+    /// ReplicationControllers.
+    replication_controllers: ReplicationController = REPLICATION_CONTROLLERS, all(), indexers::no_keys;
+    /// Deployments.
+    deployments: Workload = DEPLOYMENTS, all(), indexers::no_keys;
+    /// DaemonSets.
+    daemon_sets: DaemonSet = DAEMON_SETS, all(), indexers::no_keys;
+    /// StatefulSets.
+    stateful_sets: StatefulSet = STATEFUL_SETS, all(), indexers::no_keys;
+    /// ControllerRevisions, by owner.
+    controller_revisions: ControllerRevision = CONTROLLER_REVISIONS, all(), indexers::owner_keys;
+    /// Jobs, by owner.
+    jobs: Job = JOBS, all(), indexers::owner_keys;
+    /// CronJobs.
+    cron_jobs: CronJob = CRON_JOBS, all(), indexers::no_keys;
+    /// PodDisruptionBudgets.
+    budgets: PodDisruptionBudget = POD_DISRUPTION_BUDGETS, all(), indexers::no_keys;
+    /// ResourceQuotas.
+    quotas: ResourceQuota = RESOURCE_QUOTAS, all(), indexers::no_keys;
+    /// HorizontalPodAutoscalers.
+    autoscalers: HorizontalPodAutoscaler = HORIZONTAL_POD_AUTOSCALERS, all(), indexers::no_keys;
+    /// Services.
+    services: Service = SERVICES, all(), indexers::no_keys;
+    /// EndpointSlices.
+    endpoint_slices: Slice = ENDPOINT_SLICES, all(), indexers::service_keys;
+    /// Endpoints.
+    endpoints: Endpoints = ENDPOINTS, all(), indexers::no_keys;
+    /// Namespaces.
+    namespaces: Namespace = NAMESPACES, all(), indexers::no_keys;
+    /// ServiceAccounts.
+    service_accounts: Bare = SERVICE_ACCOUNTS, all(), indexers::no_keys;
+    /// ConfigMaps that hold the root CA certificate.
+    config_maps: ConfigMap = CONFIG_MAPS, named(ROOT_CA), indexers::no_keys;
+    /// ServiceCIDRs.
+    service_cidrs: ServiceCidr = SERVICE_CIDRS, all(), indexers::no_keys;
+    /// IPAddresses.
+    ip_addresses: IpAddress = IP_ADDRESSES, all(), indexers::no_keys;
+    /// Nodes.
+    nodes: Node = NODES, all(), indexers::no_keys;
+    /// Leases of nodes.
+    leases: Lease = LEASES, within("kube-node-lease"), indexers::no_keys;
+    /// PersistentVolumes, by claim and by CSI volume handle.
+    volumes: Volume = PERSISTENT_VOLUMES, all(), indexers::volume_keys;
+    /// PersistentVolumeClaims.
+    claims: Claim = PERSISTENT_VOLUME_CLAIMS, all(), indexers::no_keys;
+    /// ResourceClaims, by owner and by the pools of their devices.
+    resource_claims: ResourceClaim = RESOURCE_CLAIMS, all(), indexers::claim_keys;
+    /// ResourceSlices, by pool.
+    device_slices: DeviceSlice = RESOURCE_SLICES, all(), indexers::device_slice_keys;
+    /// StorageClasses.
+    storage_classes: StorageClass = STORAGE_CLASSES, all(), indexers::no_keys;
+    /// VolumeAttributesClasses.
+    attributes_classes: Bare = VOLUME_ATTRIBUTES_CLASSES, all(), indexers::no_keys;
+    /// CSIDrivers.
+    storage_drivers: Driver = CSI_DRIVERS, all(), indexers::no_keys;
+    /// VolumeAttachments, by node and by volume.
+    attachments: Attachment = VOLUME_ATTACHMENTS, all(), indexers::attachment_keys;
+}
