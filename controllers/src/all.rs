@@ -2,8 +2,8 @@
 
 use crate::{
     autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set, deployment,
-    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage, job,
-    namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota,
+    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage_collector,
+    job, namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota,
     service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished, volume,
 };
 
@@ -45,7 +45,7 @@ pub fn controllers() -> Vec<Controller> {
         Controller::new(taint_eviction::start),
         Controller::new(device_taint_eviction::start),
         Controller::new(pod_gc::start),
-        Controller::new(garbage::start),
+        Controller::new(garbage_collector::start),
         Controller::new(certificates::start),
         Controller::new(cluster_role_aggregation::start),
         Controller::new(resource_claim::start),
@@ -86,7 +86,7 @@ mod tests {
             Controller::new(daemon_set::start),
             Controller::new(disruption::start),
         ];
-        let asked = testing::paths_asked_within(of_sets, objects, documents, Duration::from_secs(40)).await;
+        let asked = testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40)).await;
         assert!(asked.contains_key("/api/v1/namespaces/replicas/pods"), "{asked:#?}");
         assert!(!asked.keys().any(|path| path.contains("/daemons/")), "{asked:#?}");
     }

@@ -1,5 +1,6 @@
-//! Aggregated ClusterRoles: their rules are those of the roles that they select, written down for people and clients to
-//! read. What users may do follows from the selectors themselves, at once.
+//! The ClusterRole aggregation controller: fills an aggregated role with the rules of the roles that it selects.
+//!
+//! The stored rules are for people and clients to read. Authorization evaluates the selectors directly, without this delay.
 
 use std::{sync::Arc, time::Duration};
 

@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Options,
-    departures::Departures,
+    deletions::Deletions,
+    expectations::{self, Expectations},
     informers::{Dependencies, Informers},
     run::Start,
-    shared::Followed,
-    unseen::{self, Unseen},
+    shared_informer::AnyInformer,
 };
 
 /// How long all controllers wait for all kinds. It is bounded because one unreadable stored object fails every list of its kind.
@@ -30,9 +30,9 @@ pub struct BaseContext {
     /// Records events.
     pub recorder: Recorder,
     /// Notifies subscribers of deleted objects.
-    pub departures: Departures,
+    pub deletions: Deletions,
     /// Pods that were created but are not in the cache yet.
-    pub unseen: Unseen,
+    pub expectations: Expectations,
     /// The shared informers; [`Dependencies`] hands out their caches.
     pub informers: Informers,
 }
@@ -41,7 +41,7 @@ impl BaseContext {
     fn new(options: Options, cancel: &CancellationToken) -> Self {
         let recorder = Recorder::start(options.client.clone(), "kube-controller-manager", "", cancel.clone());
         let informers = Informers::new(&options.client);
-        Self { options, recorder, departures: Departures::default(), unseen: Unseen::default(), informers }
+        Self { options, recorder, deletions: Deletions::default(), expectations: Expectations::default(), informers }
     }
 
     /// The API client.
@@ -76,8 +76,8 @@ macro_rules! context {
         #[doc = "The informers that the controller uses."]
         pub struct $name {
             base: ::std::sync::Arc<$crate::context::BaseContext>,
-            $($read: ::std::sync::Arc<$crate::shared::Shared<$crate::informers::object::$read>>,)+
-            $($($event: $crate::shared::Events<$crate::informers::object::$event>,)+)?
+            $($read: ::std::sync::Arc<$crate::shared_informer::SharedInformer<$crate::informers::object::$read>>,)+
+            $($($event: $crate::shared_informer::Events<$crate::informers::object::$event>,)+)?
         }
 
         impl $crate::context::ControllerContext for $name {
@@ -127,7 +127,7 @@ impl Controller {
 pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: CancellationToken) {
     let base = Arc::new(BaseContext::new(options, &cancel));
     // First, so that a pod's event satisfies its owner's expectation before it enqueues the owner.
-    unseen::listen(&unseen::Context::create(&mut Dependencies::new(&base)));
+    expectations::listen(&expectations::Context::create(&mut Dependencies::new(&base)));
     let works: Vec<_> = controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
     let mut lists = Vec::new();
     for informer in base.informers.all() {
@@ -141,9 +141,9 @@ pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: Cancel
     join_all(works).await;
 }
 
-async fn wait_for_sync(informer: &dyn Followed) {
+async fn wait_for_sync(informer: &dyn AnyInformer) {
     if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, informer.synced()).await.is_err() {
         let resource = informer.key().plural;
-        tracing::warn!(resource, "a kind is not listed yet; controllers that do not read it begin without it");
+        tracing::warn!(resource, "informer cache has not synced; starting the controllers that do not read it");
     }
 }

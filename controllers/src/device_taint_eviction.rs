@@ -1,6 +1,7 @@
-//! Pods leave devices whose taints drive them away, each after the time that its claim tolerates them.
+//! The device taint eviction controller: evicts pods that use a device with a `NoExecute` taint once their claim's toleration
+//! expires.
 //!
-//! In: pods, their claims, and what drivers say of their devices. Out: pods deleted, and a condition that says why.
+//! Reads pods, ResourceClaims and ResourceSlices; sets the `DisruptionTarget` condition on a pod and deletes it.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#device-taints-and-tolerations>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -48,7 +49,7 @@ pub struct SliceSpec {
     pub driver: String,
     /// Their pool.
     pub pool: Pool,
-    #[serde(deserialize_with = "driving")]
+    #[serde(deserialize_with = "with_eviction_taints")]
     devices: Vec<Device>,
 }
 
@@ -72,7 +73,7 @@ struct Device {
 objects!(DeviceSlice);
 
 /// Devices that drive pods away; of all others, which may be many thousands, nothing is remembered.
-fn driving<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Device>, D::Error> {
+fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Device>, D::Error> {
     let mut devices = Option::<Vec<Device>>::deserialize(deserializer)?.unwrap_or_default();
     devices.iter_mut().for_each(|device| device.taints.retain(|taint| taint.effect == NO_EXECUTE));
     devices.retain(|device| !device.taints.is_empty());

@@ -1,4 +1,4 @@
-//! What the cluster serves: built-in kinds, which are known, and those that others add while it runs.
+//! API discovery: the built-in resources, which are known statically, and those that CRDs and aggregated APIs add at run time.
 
 use std::{
     collections::{BTreeMap, HashSet},

@@ -1,4 +1,4 @@
-//! The condition of a pod that is deleted for a reason of the cluster's, which Jobs' failure policies look at.
+//! The `DisruptionTarget` condition, which marks a pod that the cluster deletes and which Job pod failure policies can match.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Endpoints that people write themselves, for Services without a selector, are mirrored into slices.
+//! The EndpointSlice mirroring controller: copies the user-managed Endpoints of Services without a selector to EndpointSlices.
 //!
 //! <https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/#endpointslice-mirroring>
 
@@ -138,8 +138,8 @@ fn skipped(endpoints: &Endpoints) -> usize {
 /// Begins to mirror.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice_mirroring");
-    run::tell_own(&context.endpoints, &queue);
-    run::tell_own(&context.services, &queue);
+    run::enqueue_changed(&context.endpoints, &queue);
+    run::enqueue_changed(&context.services, &queue);
     let add = Arc::clone(&queue);
     context.endpoint_slices.on_version(move |slice| {
         let meta = &slice.metadata;
@@ -180,7 +180,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             "A max of {ADDRESSES_MAX} addresses can be mirrored to EndpointSlices per Endpoints subset. \
              {skipped} addresses were skipped"
         );
-        frame.owner.tell(&context, EventType::Warning, "TooManyAddressesToMirror", words);
+        frame.owner.record_event(&context, EventType::Warning, "TooManyAddressesToMirror", words);
     }
     let (existing, others) = of_owner(existing, meta);
     let mut arrangement = arrange::arrange(&existing, mirror(endpoints));
@@ -238,7 +238,7 @@ mod tests {
         let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": meta, "subsets": subsets});
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": {"ports": [{"port": 80}]}});
         let words = "A max of 1000 addresses can be mirrored to EndpointSlices per Endpoints subset. 2 addresses were skipped";
-        assert!(crate::testing::are_told(&[start], [endpoints, service], words).await);
+        assert!(crate::testing::records_event(&[start], [endpoints, service], words).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
-//! Endpoints: the older form in which Services say where their pods are.
+//! The Endpoints controller: publishes the addresses of each Service's pods in the legacy Endpoints API.
 //!
-//! In: Services and their pods. Out: one Endpoints object for each Service that selects pods.
+//! Reads Services and their pods; writes one Endpoints object for each Service that has a selector.
 //! <https://kubernetes.io/docs/concepts/services-networking/service/#endpoints>
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -115,8 +115,8 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
 /// Begins to write Endpoints.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
-    run::tell_own(&context.services, &queue);
-    endpoint_slice::tell_services(&context.services, &context.pods, &queue);
+    run::enqueue_changed(&context.services, &queue);
+    endpoint_slice::enqueue_services_of_pods(&context.services, &context.pods, &queue);
     let add = Arc::clone(&queue);
     context.endpoints.on_version(move |endpoints| {
         if endpoints.metadata.label(MANAGED_BY) == MANAGER {

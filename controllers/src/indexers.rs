@@ -10,7 +10,7 @@ use crate::{
     endpoint_slice::Slice,
     model::{Meta, Object, Pod},
     resource_claim::ResourceClaim,
-    shared::Shared,
+    shared_informer::SharedInformer,
     volume::{DriverSource, Volume, attachment::Attachment},
 };
 
@@ -96,7 +96,7 @@ pub fn owned<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Met
     reflector.indexed(&owner_key(&owner.namespace, &owner.uid))
 }
 
-impl Shared<Pod> {
+impl SharedInformer<Pod> {
     /// Pods bound to a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<Pod>> {
         self.indexed(&format!("node/{node}"))
@@ -108,41 +108,41 @@ impl Shared<Pod> {
     }
 }
 
-impl Shared<Volume> {
+impl SharedInformer<Volume> {
     /// PersistentVolumes that refer to a claim.
     pub fn for_claim(&self, claim: &Meta) -> Vec<Arc<Volume>> {
         self.indexed(&format!("claim/{}", claim.key()))
     }
 }
 
-impl Shared<Attachment> {
+impl SharedInformer<Attachment> {
     /// VolumeAttachments of a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<Attachment>> {
         self.indexed(&format!("node/{node}"))
     }
 
     /// VolumeAttachments of a CSI volume, through every PersistentVolume that refers to it.
-    pub fn of_source(&self, volumes: &Shared<Volume>, source: &DriverSource) -> Vec<Arc<Attachment>> {
+    pub fn of_source(&self, volumes: &SharedInformer<Volume>, source: &DriverSource) -> Vec<Arc<Attachment>> {
         let volumes = volumes.indexed(&source_key(source));
         volumes.iter().flat_map(|volume| self.indexed(&format!("volume/{}", volume.metadata.name))).collect()
     }
 }
 
-impl Shared<DeviceSlice> {
+impl SharedInformer<DeviceSlice> {
     /// ResourceSlices of a device pool.
     pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<DeviceSlice>> {
         self.indexed(&pool_key(driver, pool))
     }
 }
 
-impl Shared<ResourceClaim> {
+impl SharedInformer<ResourceClaim> {
     /// ResourceClaims with devices allocated from a pool.
     pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
         self.indexed(&pool_key(driver, pool))
     }
 }
 
-impl Shared<Slice> {
+impl SharedInformer<Slice> {
     /// EndpointSlices labelled with a Service's name.
     pub fn of_service(&self, namespace: &str, service: &str) -> Vec<Arc<Slice>> {
         self.indexed(&format!("service/{namespace}/{service}"))

@@ -33,7 +33,7 @@ use crate::{
     revisions::ControllerRevision,
     service_account::{ConfigMap, ROOT_CA},
     service_cidrs::{IpAddress, ServiceCidr},
-    shared::{Events, Followed, Shared},
+    shared_informer::{AnyInformer, Events, SharedInformer},
     stateful_set::StatefulSet,
     volume::{
         Claim, StorageClass, Volume,
@@ -46,17 +46,17 @@ macro_rules! informers {
     ($($(#[$doc:meta])* $name:ident: $object:ty = $key:expr, $options:expr, $index:expr;)*) => {
         /// Every shared informer. The fields are private so that only [`Dependencies`] hands them out.
         pub struct Informers {
-            $($name: Arc<Shared<$object>>,)*
+            $($name: Arc<SharedInformer<$object>>,)*
         }
 
         impl Informers {
             /// Creates the informers without starting them.
             pub fn new(client: &Client) -> Self {
-                Self { $($name: Arc::new(Shared::with(client, $key, $options, $index)),)* }
+                Self { $($name: Arc::new(SharedInformer::with(client, $key, $options, $index)),)* }
             }
 
             /// Every informer, through an interface that gives no access to its cache.
-            pub fn all(&self) -> Vec<&dyn Followed> {
+            pub fn all(&self) -> Vec<&dyn AnyInformer> {
                 vec![$(&*self.$name),*]
             }
         }
@@ -79,12 +79,12 @@ macro_rules! informers {
 }
 
 /// Identifies an informer to [`Dependencies`]. It gives no access to the informer by itself.
-pub struct Selector<T>(fn(&Informers) -> &Arc<Shared<T>>);
+pub struct Selector<T>(fn(&Informers) -> &Arc<SharedInformer<T>>);
 
 /// Hands out informers to one controller and records which of them must sync before it runs.
 pub struct Dependencies {
     base: Arc<BaseContext>,
-    required: Vec<Arc<dyn Followed>>,
+    required: Vec<Arc<dyn AnyInformer>>,
 }
 
 impl Dependencies {
@@ -99,9 +99,9 @@ impl Dependencies {
     }
 
     /// Returns an informer with its cache, and makes the controller wait for its initial list.
-    pub fn read<T: Object + DeserializeOwned>(&mut self, selector: &Selector<T>) -> Arc<Shared<T>> {
+    pub fn read<T: Object + DeserializeOwned>(&mut self, selector: &Selector<T>) -> Arc<SharedInformer<T>> {
         let informer = selector.0(&self.base.informers);
-        self.required.push(Arc::<Shared<T>>::clone(informer));
+        self.required.push(Arc::<SharedInformer<T>>::clone(informer));
         Arc::clone(informer)
     }
 

@@ -1,8 +1,9 @@
-//! The reconcilers: they make what is what was asked for.
+//! The controller manager: the controllers that move the cluster's actual state towards its desired state.
 //!
-//! In: a client with the controller manager's identity, and changes from its reflectors. Out: objects
-//! created, updated and deleted through the API, and events that say so. Each reconciler is a pure
-//! plan over what it observes and a loop that acts.
+//! The controllers read shared informer caches and, with the controller manager's identity, create, update and delete objects
+//! and record events through the API. Each is a pure function that plans from the observed state and a loop that applies the
+//! plan. To add one, declare the kinds that it reads with `context!` (`context.rs`) and list its `start` function in `all.rs`.
+//!
 //! Invariant: only the holder of the `kube-controller-manager` Lease acts.
 
 pub mod metrics;
@@ -10,21 +11,21 @@ pub mod model;
 pub mod taints;
 
 mod all;
+mod conditional_write;
 mod context;
-mod departures;
+mod deletions;
 mod discovery;
 mod disruption_target;
+mod expectations;
 mod indexers;
 mod informers;
-mod pages;
+mod pagination;
 mod pod_control;
 mod run;
 mod scale;
-mod shared;
+mod shared_informer;
 #[cfg(test)]
 mod testing;
-mod unseen;
-mod written;
 
 pub mod autoscaler;
 pub mod certificates;
@@ -37,7 +38,7 @@ pub mod disruption;
 pub mod endpoint_slice;
 pub mod endpoint_slice_mirroring;
 pub mod endpoints;
-pub mod garbage;
+pub mod garbage_collector;
 pub mod job;
 pub mod namespace;
 pub mod node_ipam;

@@ -1,4 +1,4 @@
-//! What reconcilers count and time, under kube-controller-manager's names.
+//! Controller metrics, under kube-controller-manager's names.
 
 use std::{
     sync::LazyLock,
@@ -54,16 +54,20 @@ static SCALING_SECONDS: LazyLock<Family<ScaleLabels, Histogram>> = LazyLock::new
 
 /// Makes them part of a process's `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("job_controller_job_syncs", "Looks at Jobs by what came of them", SYNCS.clone());
-    registry.register("job_controller_job_sync_duration_seconds", "Time that a look at a Job takes", SYNC_SECONDS.clone());
-    registry.register("job_controller_jobs_finished", "Jobs that have ended", FINISHED.clone());
-    registry.register("job_controller_job_pods_finished", "Pods that have ended and were counted", PODS_FINISHED.clone());
+    registry.register("job_controller_job_syncs", "Number of Job syncs by result", SYNCS.clone());
+    registry.register("job_controller_job_sync_duration_seconds", "Duration of a Job sync", SYNC_SECONDS.clone());
+    registry.register("job_controller_jobs_finished", "Number of finished Jobs", FINISHED.clone());
+    registry.register("job_controller_job_pods_finished", "Number of finished pods that were counted", PODS_FINISHED.clone());
     let name = "cronjob_controller_job_creation_skew_duration_seconds";
-    registry.register(name, "Time from when a Job is due until it is there", SKEW.clone());
-    registry.register("node_collector_evictions", "Nodes that pods were driven away from", EVICTIONS.clone());
+    registry.register(name, "Time between a Job's scheduled time and its creation", SKEW.clone());
+    registry.register("node_collector_evictions", "Number of nodes tainted to evict their pods", EVICTIONS.clone());
     let name = |name: &str| format!("horizontal_pod_autoscaler_controller_{name}");
-    registry.register(name("reconciliations"), "Looks at autoscalers by what came of them", SCALINGS.clone());
-    registry.register(name("reconciliation_duration_seconds"), "Time that such a look takes", SCALING_SECONDS.clone());
+    registry.register(name("reconciliations"), "Number of autoscaler reconciliations by result", SCALINGS.clone());
+    registry.register(
+        name("reconciliation_duration_seconds"),
+        "Duration of an autoscaler reconciliation",
+        SCALING_SECONDS.clone(),
+    );
     crate::deployment::rollback::register(registry);
     crate::endpoint_slice::metrics::register(registry);
 }
@@ -126,12 +130,12 @@ pub(crate) fn cron_job_started(late: Duration) {
 }
 
 /// Pods are driven away from a node of that zone.
-pub(crate) fn node_given_up(zone: String) {
+pub(crate) fn node_evicted(zone: String) {
     EVICTIONS.get_or_create(&ZoneLabels { zone }).inc();
 }
 
 /// An autoscaler was looked at; `change` is by how many replicas its target was scaled.
-pub(crate) fn autoscaler_looked(change: i64, failed: bool, began: Instant) {
+pub(crate) fn autoscaler_reconciled(change: i64, failed: bool, began: Instant) {
     let action = match change {
         0 => "none",
         1.. => "scale_up",

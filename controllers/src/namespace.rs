@@ -1,7 +1,7 @@
-//! Namespaces: one that is deleted is emptied, pods first, then let go.
+//! The namespace controller: deletes the content of a terminating namespace, pods first, and then finalizes it.
 //!
-//! In: a namespace that is being deleted, and what is left in it. Out: collections deleted, conditions that say what
-//! holds it up, and the finalizer taken off.
+//! Reads the namespace and its remaining objects; deletes collections, sets conditions that explain what blocks the deletion, and
+//! removes the finalizer.
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/namespaces/>
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    conditional_write::write_status,
     context::context,
     discovery::{self, Served},
     model::{Bare, Condition, Meta, conditions, objects},
-    pages,
+    pagination,
     run::{self, Reconciled, gone},
-    written::write_status,
 };
 
 context!(Context reads namespaces);
@@ -231,7 +231,7 @@ async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &st
 
 /// Looks at each object, page by page. A kind that is not there any more, or cannot be listed, has none.
 async fn each_object(client: &Client, kind: ResourceKey, namespace: &str, mut look: impl FnMut(Meta)) -> Result<(), Error> {
-    if_served(pages::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await).map(drop)
+    if_served(pagination::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await).map(drop)
 }
 
 /// An answer, unless the server has no such thing or no such verb for it.
@@ -258,7 +258,7 @@ mod tests {
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
         let resources = versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
         let documents = [("/apis", json!({"groups": [group]})), more].into_iter().chain(resources);
-        testing::asked_within(&[start], [ending()], documents, Duration::from_secs(1), path).await
+        testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path).await
     }
 
     fn resource(name: &str, verbs: &[&str]) -> Value {
@@ -268,7 +268,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_only_an_older_version_of_a_group_has_goes_with_its_namespace() {
         let verbs = ["delete", "deletecollection", "list"];
-        for (path, is_asked) in
+        for (path, is_enabled) in
             [("v1/namespaces/n/new", true), ("v1alpha1/namespaces/n/old", true), ("v1alpha1/namespaces/n/new", false)]
         {
             let versions = [
@@ -276,7 +276,7 @@ mod tests {
                 ("v1alpha1", "/apis/example.com/v1alpha1", json!([resource("new", &verbs), resource("old", &verbs)])),
             ];
             let path = format!("/apis/example.com/{path}");
-            assert_eq!(asked(versions, ("", Value::Null), &path).await > 0, is_asked, "{path}");
+            assert_eq!(asked(versions, ("", Value::Null), &path).await > 0, is_enabled, "{path}");
         }
     }
 
@@ -296,11 +296,11 @@ mod tests {
     async fn nothing_else_is_touched_while_a_namespace_has_pods() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "n"},
             "spec": {"containers": [{"name": "c", "image": "i"}]}});
-        for (has_pod, plural, is_asked) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
+        for (has_pod, plural, is_enabled) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
             let objects = [ending()].into_iter().chain(has_pod.then(|| pod.clone()));
             let (documents, path) = ([("/apis", json!({"groups": []}))], format!("/api/v1/namespaces/n/{plural}"));
-            let times = testing::asked_within(&[start], objects, documents, Duration::from_secs(1), &path).await;
-            assert_eq!(times > 0, is_asked, "{plural}, with a pod: {has_pod}");
+            let times = testing::requests_within(&[start], objects, documents, Duration::from_secs(1), &path).await;
+            assert_eq!(times > 0, is_enabled, "{plural}, with a pod: {has_pod}");
         }
     }
 
@@ -308,7 +308,7 @@ mod tests {
     async fn a_new_namespace_of_the_same_name_keeps_what_it_has() {
         let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
         let (documents, time) = ([("/api/v1/namespaces/n", new)], Duration::from_secs(1));
-        assert_eq!(testing::asked_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
+        assert_eq!(testing::requests_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -325,7 +325,7 @@ mod tests {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "n"}});
         let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
         let (documents, path) = ([("DELETE /api/v1/namespaces/n/configmaps", refusal)], "/api/v1/namespaces/n/configmaps/a");
-        assert!(testing::asked_within(&[start], [ending(), map], documents, Duration::from_secs(1), path).await > 0);
+        assert!(testing::requests_within(&[start], [ending(), map], documents, Duration::from_secs(1), path).await > 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -335,7 +335,7 @@ mod tests {
         let resources = json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
         let documents = [("/apis", json!({"groups": [group]})), ("/apis/networking.k8s.io/v9", resources)];
         let path = "/apis/networking.k8s.io/v9/namespaces/n/nets";
-        assert!(testing::asked_within(&[start], [ending()], documents, Duration::from_secs(1), path).await > 0);
+        assert!(testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path).await > 0);
     }
 
     #[test]

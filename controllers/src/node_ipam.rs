@@ -1,4 +1,4 @@
-//! Pod addresses for nodes: each gets a part of the pod network, and where there is one of each family, of both.
+//! The node IPAM controller: allocates each node a pod CIDR from the cluster CIDR, one per IP family in a dual-stack cluster.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -80,8 +80,8 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     let one = |cidr: &str| {
         Network::parse(cidr.trim(), masks).ok_or_else(|| {
             format!(
-                "--cluster-cidr {cidr:?}: a network such as 10.244.0.0/16 or fd00:10:244::/56 is needed, and a node's part of it \
-                 has to fit: /{} of IPv4, /{} of IPv6, which may be {PARTS_BITS_MAX} bits longer than the network's prefix",
+                "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or fd00:10:244::/56 that fits the node mask size \
+                 (/{} for IPv4, /{} for IPv6), which may be at most {PARTS_BITS_MAX} bits longer than the CIDR's prefix",
                 masks.v4, masks.v6
             )
         })
@@ -90,7 +90,7 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     match networks.as_slice() {
         [_] => Ok(networks),
         [first, second] if first.whole.is_v6() != second.whole.is_v6() => Ok(networks),
-        _ => Err(format!("--cluster-cidr {cidrs:?}: one network, or one of each family")),
+        _ => Err(format!("--cluster-cidr {cidrs:?}: expected one CIDR, or one per IP family")),
     }
 }
 
@@ -100,7 +100,7 @@ type Given = Mutex<HashMap<String, Vec<String>>>;
 /// Begins to give nodes their parts.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ipam");
-    run::tell_own(&context.nodes, &queue);
+    run::enqueue_changed(&context.nodes, &queue);
     Box::pin(run(Arc::clone(context), queue, cancel))
 }
 

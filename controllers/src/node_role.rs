@@ -1,5 +1,5 @@
-//! Labels of nodes: one that keeps others away because it is a server is labelled as one, for nodes may not give themselves a role;
-//! and what the system is that it runs is there under its old name too.
+//! Maintains node labels: gives a node with the control-plane taint the control-plane role label, which a node may not set
+//! itself, and copies the OS and architecture labels to their `beta.kubernetes.io` names.
 //!
 //! <https://kubernetes.io/docs/reference/labels-annotations-taints/#node-role-kubernetes-io-control-plane>
 
@@ -40,7 +40,7 @@ pub fn missing(node: &Node) -> Map<String, Value> {
 /// Begins to label servers.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_role");
-    run::tell_own(&context.nodes, &queue);
+    run::enqueue_changed(&context.nodes, &queue);
     run::controller(context, &queue, "node_role", cancel, reconcile)
 }
 

@@ -1,4 +1,4 @@
-//! How long kubelets may rely on what they read: longer in larger clusters, by an annotation of each node.
+//! The node TTL controller: annotates each node with how long its kubelet may cache objects, which grows with the cluster size.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub fn seconds(now: Option<u32>, nodes: usize) -> u32 {
 /// Begins to annotate nodes.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ttl");
-    run::tell_own(&context.nodes, &queue);
+    run::enqueue_changed(&context.nodes, &queue);
     run::controller(context, &queue, "node_ttl", cancel, reconcile)
 }
 

@@ -1,4 +1,4 @@
-//! Pods of a controller: made from its template, adopted, released, deleted, with the events that say so.
+//! Pod operations for workload controllers: create from a template, adopt, release and delete, with the matching events.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
     context::BaseContext,
     model::{Bare, Labels, Meta, Object, Pod},
     run::{gone, seen},
-    shared::Shared,
+    shared_informer::SharedInformer,
 };
 
 /// Most pods created or deleted in one go.
@@ -38,7 +38,7 @@ impl Owner<'_> {
     }
 
     /// Records an event about it, as its own controller.
-    pub fn tell(&self, context: &BaseContext, type_: EventType, reason: &str, message: impl Into<String>) {
+    pub fn record_event(&self, context: &BaseContext, type_: EventType, reason: &str, message: impl Into<String>) {
         let component = match self.key.kind {
             "ReplicaSet" => "replicaset-controller",
             "ReplicationController" => "replication-controller",
@@ -54,7 +54,7 @@ impl Owner<'_> {
     }
 
     /// Whether the API still has this very owner and does not delete it: the picture may be older than that.
-    pub async fn stands(&self, context: &BaseContext) -> Result<bool, Error> {
+    pub async fn is_live(&self, context: &BaseContext) -> Result<bool, Error> {
         match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
             Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
             Err(error) if error.is_not_found() => Ok(false),
@@ -111,7 +111,7 @@ pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) ->
 }
 
 /// Carries a claim out; `finalizers` are put on what is adopted. Returns what then belongs to the controller.
-pub async fn enact<T: Object>(
+pub async fn adopt_and_release<T: Object>(
     context: &BaseContext,
     owner: Owner<'_>,
     key: ResourceKey,
@@ -133,7 +133,7 @@ pub async fn enact<T: Object>(
         return Ok(own);
     }
     // Nobody may adopt after being deleted.
-    if !owner.stands(context).await? {
+    if !owner.is_live(context).await? {
         // To go on without the orphans would be to replace them.
         let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
         return Err(Error::Status(Box::new(conflict)));
@@ -172,21 +172,21 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     pod
 }
 
-/// Creates a pod and waits a while for the reflector to show it. Until it does, the pod is among the context's unseen ones.
-pub async fn create(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
+/// Creates a pod and waits briefly for it to appear in `cache`. Until it does, it counts as an expectation of its owner.
+pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
     let namespace = &owner.meta.namespace;
-    let announced = context.unseen.announce(owner.meta);
+    let pending = context.expectations.expect_create(owner.meta);
     match context.client().create::<Value>(PODS, namespace, pod).await {
         Ok(made) => {
-            announced.confirm();
+            pending.confirm();
             let name = made["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-            owner.tell(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
+            owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
             seen(|| cache.get(namespace, &name).is_some()).await;
             Ok(made)
         }
         Err(error) => {
             if !error.is_namespace_terminating() {
-                owner.tell(context, EventType::Warning, "FailedCreate", format!("Error creating: {error}"));
+                owner.record_event(context, EventType::Warning, "FailedCreate", format!("Error creating: {error}"));
             }
             Err(error)
         }
@@ -197,7 +197,7 @@ pub async fn create(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>
 /// to be, and what went wrong first.
 pub async fn create_all(
     context: &BaseContext,
-    cache: &Shared<Pod>,
+    cache: &SharedInformer<Pod>,
     owner: Owner<'_>,
     pods: &[Value],
 ) -> (usize, Result<(), Error>) {
@@ -216,16 +216,16 @@ pub async fn create_all(
 }
 
 /// Deletes a pod and waits until the reflector shows that it goes.
-pub async fn delete(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
+pub async fn delete(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     match context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await {
         Ok(()) => {
             let message = format!("Deleted pod: {}", meta.name);
-            owner.tell(context, EventType::Normal, "SuccessfulDelete", message);
+            owner.record_event(context, EventType::Normal, "SuccessfulDelete", message);
         }
         Err(error) if error.is_not_found() || error.is_conflict() => {}
         Err(error) => {
-            owner.tell(context, EventType::Warning, "FailedDelete", format!("Error deleting: {error}"));
+            owner.record_event(context, EventType::Warning, "FailedDelete", format!("Error deleting: {error}"));
             return Err(error);
         }
     }
@@ -235,7 +235,12 @@ pub async fn delete(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>
 }
 
 /// Deletes pods at the same time.
-pub async fn delete_all(context: &BaseContext, cache: &Shared<Pod>, owner: Owner<'_>, pods: &[Arc<Pod>]) -> Result<(), Error> {
+pub async fn delete_all(
+    context: &BaseContext,
+    cache: &SharedInformer<Pod>,
+    owner: Owner<'_>,
+    pods: &[Arc<Pod>],
+) -> Result<(), Error> {
     let deletes = pods.iter().take(BURST_MAX).map(|pod| delete(context, cache, owner, pod));
     futures::future::join_all(deletes).await.into_iter().collect()
 }
@@ -243,7 +248,7 @@ pub async fn delete_all(context: &BaseContext, cache: &Shared<Pod>, owner: Owner
 /// Order in which pods are deleted, least missed first: unassigned before assigned, pending before unknown before
 /// running, unready before ready, cheap before dear by their annotation, on crowded nodes before others, recently
 /// ready before long ready, restarted often before rarely, new before old.
-pub fn by_dispensability(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
+pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
     use std::cmp::Reverse;
     pods.sort_by_cached_key(|pod| {
         let phase = match pod.status.phase.as_str() {
@@ -321,7 +326,7 @@ mod tests {
             pod("waiting", json!({"spec": {"nodeName": "x"}, "status": {"phase": "Pending"}})),
             pod("unassigned", json!({"status": {"phase": "Pending"}})),
         ];
-        by_dispensability(&mut pods, |_| 0);
+        sort_for_deletion(&mut pods, |_| 0);
         let names: Vec<_> = pods.iter().map(|pod| pod.metadata.name.as_str()).collect();
         assert_eq!(names, ["unassigned", "waiting", "unready", "ready", "dear"]);
     }

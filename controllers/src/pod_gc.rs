@@ -1,4 +1,5 @@
-//! Pods that nobody else would remove: of nodes that are gone or out of service, never placed, or ended long ago.
+//! The pod garbage collector: deletes pods that nothing else would remove. These are pods on deleted nodes, terminating pods that
+//! are unscheduled or on an out-of-service node, and the oldest terminated pods above a threshold.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#pod-garbage-collection>
 
@@ -93,7 +94,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             let is_gone = |name: &str| missing.get(name).is_some_and(|since| now.duration_since(*since) >= QUARANTINE);
             for (pod, reason) in plan(&pods, |name| context.nodes.get("", name), is_gone) {
                 if let Err(error) = remove(&context, &pod, reason).await {
-                    tracing::debug!(pod = pod.metadata.name, %error, "cannot collect a pod");
+                    tracing::debug!(pod = pod.metadata.name, %error, "cannot garbage-collect pod");
                 }
             }
         }

@@ -1,6 +1,6 @@
-//! ReplicaSets and ReplicationControllers: as many pods as were asked for.
+//! The ReplicaSet and ReplicationController controllers: keep the desired number of pods running.
 //!
-//! In: the set and the pods near it. Out: pods created and deleted, and the status.
+//! Each reads the set and its own and orphaned pods; it creates and deletes pods and writes the status.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -16,9 +16,9 @@ use crate::{
     context::{BaseContext, context},
     indexers,
     model::{Condition, Meta, Pod, Workload},
-    pod_control::{self, BURST_MAX, Owner, by_dispensability, claim, from_template, template_labels},
+    pod_control::{self, BURST_MAX, Owner, claim, from_template, sort_for_deletion, template_labels},
     run::{self, Reconciled},
-    shared::Shared,
+    shared_informer::SharedInformer,
 };
 
 context!(Context reads replica_sets, pods);
@@ -48,7 +48,7 @@ pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
         for pod in related.iter().filter(|pod| pod.is_active()) {
             *crowds.entry(&pod.spec.node_name).or_default() += 1;
         }
-        by_dispensability(&mut active, |pod| crowds.get(pod.spec.node_name.as_str()).copied().unwrap_or(0));
+        sort_for_deletion(&mut active, |pod| crowds.get(pod.spec.node_name.as_str()).copied().unwrap_or(0));
     }
     active.truncate(surplus);
     Plan { create, delete: active }
@@ -99,9 +99,9 @@ fn differs(set: &Workload, want: &Value) -> bool {
 /// Begins to look after ReplicaSets.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicaset");
-    run::tell_own(&context.replica_sets, &queue);
+    run::enqueue_changed(&context.replica_sets, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.pods, &queue, "ReplicaSet", move |pod| {
+    run::enqueue_owner(&context.pods, &queue, "ReplicaSet", move |pod| {
         let sets = adopting.replica_sets.in_namespace(&pod.namespace);
         sets.iter().filter(|set| set.selects(&pod.labels)).map(|set| set.metadata.key()).collect()
     });
@@ -116,9 +116,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 /// Begins to look after ReplicationControllers.
 pub fn start_replication(context: &Arc<ReplicationContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicationmanager");
-    run::tell_own(&context.replication_controllers, &queue);
+    run::enqueue_changed(&context.replication_controllers, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.pods, &queue, "ReplicationController", move |pod| {
+    run::enqueue_owner(&context.pods, &queue, "ReplicationController", move |pod| {
         let all = adopting.replication_controllers.in_namespace(&pod.namespace);
         all.iter().filter(|one| one.0.selects(&pod.labels)).map(|one| one.0.metadata.key()).collect()
     });
@@ -132,13 +132,13 @@ pub fn start_replication(context: &Arc<ReplicationContext>, cancel: Cancellation
 
 async fn reconcile(
     context: &BaseContext,
-    set_cache: &Shared<Workload>,
-    pod_cache: &Shared<Pod>,
+    set_cache: &SharedInformer<Workload>,
+    pod_cache: &SharedInformer<Pod>,
     key: ResourceKey,
     set: &Workload,
 ) -> Reconciled {
     let meta = &set.metadata;
-    if let Some(wait) = context.unseen.wait_of(meta) {
+    if let Some(wait) = context.expectations.wait_of(meta) {
         let (mut status, again) = status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
         // The pods are counted, but nothing was done about what the set wants.
         for kept in ["observedGeneration", "conditions"] {
@@ -151,7 +151,7 @@ async fn reconcile(
     // What has ended is neither counted nor adopted.
     near.retain(|pod| !pod.has_ended());
     let claim = claim(meta, near, |pod: &Pod| set.selects(&pod.metadata.labels));
-    let own = pod_control::enact(context, owner, PODS, claim, &[]).await?;
+    let own = pod_control::adopt_and_release(context, owner, PODS, claim, &[]).await?;
     let plan = plan(set, &own, &related(set_cache, pod_cache, meta));
     let pods = vec![from_template(&set.spec.template, owner); plan.create];
     let created = match pod_control::create_all(context, pod_cache, owner, &pods).await.1 {
@@ -185,7 +185,7 @@ async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut sta
 }
 
 /// Pods of the sets that belong to the same owner.
-fn related(set_cache: &Shared<Workload>, pod_cache: &Shared<Pod>, meta: &Meta) -> Vec<Arc<Pod>> {
+fn related(set_cache: &SharedInformer<Workload>, pod_cache: &SharedInformer<Pod>, meta: &Meta) -> Vec<Arc<Pod>> {
     let Some(owner) = meta.controller() else { return indexers::owned(pod_cache, meta) };
     let owner = Meta { namespace: meta.namespace.clone(), uid: owner.uid.clone(), ..Meta::default() };
     let sets = indexers::owned(set_cache, &owner);
@@ -308,7 +308,7 @@ mod tests {
         metadata["labels"] = labels;
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
         let documents = [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": fresh}))];
-        testing::asked_within(&[start], [set, pod], documents, Duration::from_secs(3), "/api/v1/namespaces/n/pods").await
+        testing::requests_within(&[start], [set, pod], documents, Duration::from_secs(3), "/api/v1/namespaces/n/pods").await
     }
 
     #[tokio::test(start_paused = true)]

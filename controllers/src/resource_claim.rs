@@ -1,4 +1,4 @@
-//! Claims of devices: made for pods from templates, given back when the last pod that had them is over.
+//! The ResourceClaim controllers: create claims for pods from templates, and deallocate a claim when its last pod has finished.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -144,7 +144,7 @@ fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> Settled {
 /// Begins to give claims back.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim");
-    run::tell_own(&context.resource_claims, &queue);
+    run::enqueue_changed(&context.resource_claims, &queue);
     let add = Arc::clone(&queue);
     context.pods.on_version(move |pod| pod.device_claims().for_each(|claim| add.add(claim)));
     run::controller(context, &queue, "resource_claim", cancel, reconcile)
@@ -358,7 +358,7 @@ mod tests {
             let claim = stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
             let now = [("/api/v1/namespaces/n/pods/p", pod(there))];
             let path = "/apis/resource.k8s.io/v1/namespaces/n/resourceclaims/c/status";
-            testing::asked_within(&[start], [pod("old"), claim], now, std::time::Duration::from_secs(1), path).await > 0
+            testing::requests_within(&[start], [pod("old"), claim], now, std::time::Duration::from_secs(1), path).await > 0
         };
         assert!(!is_taken_back("new").await);
         assert!(is_taken_back("newer").await);

@@ -1,8 +1,8 @@
-//! Resource quotas: what their namespaces use, counted from what is there.
+//! The ResourceQuota controller: recalculates a namespace's usage from the objects that exist.
 //!
-//! Admission charges what it admits; this controller counts again: when a quota changes, when something that it counts is gone,
-//! has ended or needs less, and a while after a charge, which may have been for what was never stored. The quota is read before the objects
-//! and written with its version, so that a charge in between makes it count again.
+//! Admission charges a quota for each admitted object. This controller recounts when a quota changes, when a counted object is
+//! deleted, terminates or shrinks, and some time after a charge, because the charged object may never have been stored. It reads
+//! the quota before the objects and writes it with that resourceVersion, so a concurrent charge forces another recount.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -28,7 +28,7 @@ use crate::{
     context::context,
     discovery,
     model::{Meta, objects},
-    pages,
+    pagination,
     run::{self, Reconciled},
 };
 
@@ -71,7 +71,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         Some(_) => add.add_after(change.key.clone(), CHARGED),
         None => {}
     });
-    follow_what_is_given_back(context, &queue);
+    enqueue_on_released_usage(context, &queue);
     let (context, memory) = (Arc::clone(context), Memory::default());
     Box::pin(async move {
         run::run(queue, "resource_quota", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
@@ -79,7 +79,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// Queues the quotas that count something which is gone, or needs less than it did: admission only ever charges.
-fn follow_what_is_given_back(context: &Arc<Context>, queue: &run::Queue) {
+fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
     let (all, queue) = (Arc::downgrade(context), Arc::clone(queue));
     let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str, after: Duration| {
         let Some(context) = all.upgrade() else { return };
@@ -89,7 +89,7 @@ fn follow_what_is_given_back(context: &Arc<Context>, queue: &run::Queue) {
         concerned.for_each(|quota| queue.add_after(quota.metadata.key(), after));
     });
     let [of_any, of_pods, of_services] = [(); 3].map(|()| Arc::clone(&give_back));
-    context.departures.listen(move |kind, object| of_any(kind, &object.namespace, Duration::ZERO));
+    context.deletions.listen(move |kind, object| of_any(kind, &object.namespace, Duration::ZERO));
     context.pods.on_change(move |change| match (&change.old, &change.new) {
         (old, Some(new)) if new.has_ended() && !old.as_ref().is_some_and(|old| old.has_ended()) => {
             of_pods(&PODS, &change.key.namespace, Duration::ZERO);
@@ -192,7 +192,7 @@ async fn each_object(
     mut look: impl FnMut(&Value) + Send,
 ) -> Result<(), Error> {
     let Some(resource) = resource(client, group, plural).await? else { return Ok(()) };
-    run::gone(pages::each(client, resource, namespace, "", |object: Value| look(&object)).await)
+    run::gone(pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await)
 }
 
 /// A resource: of the registry, or as the server says for groups that came later.
@@ -211,7 +211,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{garbage, testing};
+    use crate::{garbage_collector, testing};
 
     fn quota() -> Value {
         let spec = json!({"hard": {"pods": "5", "count/configmaps": "5"}});
@@ -223,7 +223,7 @@ mod tests {
     }
 
     fn collect_garbage(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-        garbage::start(&context.base, cancel)
+        garbage_collector::start(&context.base, cancel)
     }
 
     /// Deletes a pod and a ConfigMap once they are counted.
@@ -276,7 +276,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn nothing_is_read_while_nothing_happens() {
         let read =
-            testing::asked_within(&[start], [quota()], [], Duration::from_secs(120), "/api/v1/namespaces/n/configmaps").await;
+            testing::requests_within(&[start], [quota()], [], Duration::from_secs(120), "/api/v1/namespaces/n/configmaps").await;
         assert!((1..=2).contains(&read), "{read} times");
     }
 

@@ -1,7 +1,7 @@
-//! ControllerRevisions: the templates that DaemonSets and StatefulSets have had, to go back to.
+//! ControllerRevisions: the template history of DaemonSets and StatefulSets, used for rollback.
 //!
-//! In: a template and the revisions near its owner. Out: the revision of that template, made or raised where needed.
-//! Invariant: the revision of the present template has the highest number.
+//! Finds a template's revision among the owner's own and orphaned revisions, and creates or renumbers it if needed.
+//! Invariant: the revision of the current template has the highest number.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
     model::{Meta, Selector, objects},
     pod_control::{self, Owner, template_labels},
     run::{gone, seen},
-    shared::Shared,
+    shared_informer::SharedInformer,
 };
 
 /// Label that names the revision of a pod.
@@ -123,7 +123,7 @@ impl History {
 /// carries a revision's hash.
 pub async fn sync(
     context: &BaseContext,
-    cache: &Shared<ControllerRevision>,
+    cache: &SharedInformer<ControllerRevision>,
     owner: Owner<'_>,
     selector: &Selector,
     template: &Value,
@@ -132,7 +132,7 @@ pub async fn sync(
 ) -> Result<Option<History>, Error> {
     let near = indexers::near(cache, owner.meta);
     let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| selector.matches(&one.metadata.labels));
-    let mut all = pod_control::enact(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
+    let mut all = pod_control::adopt_and_release(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
     all.sort_by_key(|one| (one.revision, one.metadata.creation_timestamp, one.metadata.name.clone()));
     let data = data(template);
     let namespace = &owner.meta.namespace;
@@ -150,7 +150,7 @@ pub async fn sync(
         }
         Choice::Make(number) => {
             // Its revision may only have been orphaned: for a second one its successor would replace every pod.
-            if !owner.stands(context).await? {
+            if !owner.is_live(context).await? {
                 return Ok(None);
             }
             let (made, collisions) = make(context, cache, owner, template, &data, number, collisions, hash_label).await?;
@@ -163,7 +163,7 @@ pub async fn sync(
 
 async fn make(
     context: &BaseContext,
-    cache: &Shared<ControllerRevision>,
+    cache: &SharedInformer<ControllerRevision>,
     owner: Owner<'_>,
     template: &Value,
     data: &Value,

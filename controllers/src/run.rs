@@ -1,4 +1,4 @@
-//! The loop that every reconciler shares: take a key, reconcile it, try again later if that failed.
+//! The worker loop that the controllers share: takes a key from a work queue, reconciles it, and requeues it on failure.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     model::{Meta, Object},
-    shared::Shared,
+    shared_informer::SharedInformer,
 };
 
 /// Keys reconciled at the same time.
@@ -54,20 +54,20 @@ pub async fn seen(shown: impl Fn() -> bool) {
 }
 
 /// Queues each object that changes.
-pub fn tell_own<T: Object + DeserializeOwned>(shared: &Shared<T>, queue: &Queue) {
+pub fn enqueue_changed<T: Object + DeserializeOwned>(informer: &SharedInformer<T>, queue: &Queue) {
     let queue = Arc::clone(queue);
-    shared.on_version(move |object| queue.add(object.metadata().key()));
+    informer.on_version(move |object| queue.add(object.metadata().key()));
 }
 
 /// Queues the controller, of a kind, of each object that changes; where none manages it, what `candidates` names.
-pub fn tell_owner<T: Object + DeserializeOwned>(
-    shared: &Shared<T>,
+pub fn enqueue_owner<T: Object + DeserializeOwned>(
+    informer: &SharedInformer<T>,
     queue: &Queue,
     kind: &'static str,
     candidates: impl Fn(&Meta) -> Vec<ObjectKey> + Send + Sync + 'static,
 ) {
     let queue = Arc::clone(queue);
-    shared.on_version(move |object| {
+    informer.on_version(move |object| {
         let meta = object.metadata();
         match meta.controller() {
             Some(owner) if owner.kind == kind => queue.add(ObjectKey::new(meta.namespace.clone(), owner.name.clone())),
@@ -99,18 +99,18 @@ where
                     Ok(Ok(Err(error))) => {
                         // What the API refuses is told by events and conditions of the object.
                         if error.status().is_some_and(|status| status.code < 500) {
-                            tracing::debug!(controller = name, %key, %error, "cannot reconcile; trying again");
+                            tracing::debug!(controller = name, %key, %error, "reconcile failed; retrying");
                         } else {
-                            tracing::warn!(controller = name, %key, %error, "cannot reconcile; trying again");
+                            tracing::warn!(controller = name, %key, %error, "reconcile failed; retrying");
                         }
                         queue.add_rate_limited(key.clone());
                     }
                     Ok(Err(_)) => {
-                        tracing::warn!(controller = name, %key, "reconciling took too long; trying again");
+                        tracing::warn!(controller = name, %key, "reconcile timed out; retrying");
                         queue.add_rate_limited(key.clone());
                     }
                     Err(_) => {
-                        tracing::error!(controller = name, %key, "reconciling panicked; trying again");
+                        tracing::error!(controller = name, %key, "reconcile panicked; retrying");
                         queue.add_rate_limited(key.clone());
                     }
                 }

@@ -1,4 +1,4 @@
-//! The size of workloads of whatever kind, by their subresource `scale`.
+//! Reads the `scale` subresource of a workload of any kind.
 
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Client, Error};

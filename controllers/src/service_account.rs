@@ -1,4 +1,4 @@
-//! What every namespace has: the `default` ServiceAccount and the authority's certificate.
+//! Creates the `default` ServiceAccount and the root CA ConfigMap in every namespace.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -46,7 +46,7 @@ objects!(ConfigMap);
 /// Begins to see to each namespace.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("serviceaccount");
-    run::tell_own(&context.namespaces, &queue);
+    run::enqueue_changed(&context.namespaces, &queue);
     let (accounts, maps) = (Arc::clone(&queue), Arc::clone(&queue));
     context.service_accounts.on_version(move |account| accounts.add(ObjectKey::new("", account.metadata.namespace.clone())));
     context.config_maps.on_version(move |map| maps.add(ObjectKey::new("", map.metadata.namespace.clone())));
@@ -60,11 +60,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     // A quota may refuse one of them, and pods need the other all the same.
-    let account = make_account(&context, name).await;
-    publish_authority(&context, name).await.and(account).map(|()| None)
+    let account = create_service_account(&context, name).await;
+    publish_root_ca(&context, name).await.and(account).map(|()| None)
 }
 
-async fn make_account(context: &Context, namespace: &str) -> Result<(), Error> {
+async fn create_service_account(context: &Context, namespace: &str) -> Result<(), Error> {
     if context.service_accounts.get(namespace, ACCOUNT).is_some() {
         return Ok(());
     }
@@ -72,7 +72,7 @@ async fn make_account(context: &Context, namespace: &str) -> Result<(), Error> {
     exists(context.client().create::<Value>(SERVICE_ACCOUNTS, namespace, &account).await)
 }
 
-async fn publish_authority(context: &Context, name: &str) -> Result<(), Error> {
+async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
     let client = context.client();
     let certificate = &context.options.root_ca;
     match context.config_maps.get(name, ROOT_CA) {

@@ -1,4 +1,4 @@
-//! Pods leave nodes whose taints drive them away, each after the time that it tolerates them.
+//! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint once their toleration expires.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/#taint-based-evictions>
 
@@ -135,7 +135,7 @@ mod tests {
     }
 
     async fn is_deleted_within(objects: Vec<Value>, seconds: u64) -> bool {
-        testing::asked_within(&[start], objects, [], Duration::from_secs(seconds), "/api/v1/namespaces/n/pods/p").await > 0
+        testing::requests_within(&[start], objects, [], Duration::from_secs(seconds), "/api/v1/namespaces/n/pods/p").await > 0
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! How long taints let a pod stay. Pure.
+//! Computes how long a pod's tolerations let it stay under a set of taints. No I/O.
 
 use jiff::SignedDuration;
 use kontiki_api::taint::{NO_EXECUTE, Taint, Toleration};

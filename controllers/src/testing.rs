@@ -1,6 +1,6 @@
-//! An API of a few objects in memory, for tests that let controllers work and look at what comes of it.
+//! A fake in-memory API server, for tests that run controllers and check the result.
 //!
-//! It takes whatever it is sent: no defaults, no validation, no conflicts.
+//! It accepts every write: there is no defaulting, validation or conflict detection.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -73,19 +73,19 @@ pub async fn work_until_changed(
 }
 
 /// Lets controllers work for a time; says how often they have asked for a path. `documents` are as above.
-pub async fn asked_within(
+pub async fn requests_within(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     documents: impl IntoIterator<Item = (&'static str, Value)>,
     time: Duration,
     path: &str,
 ) -> usize {
-    let asked = paths_asked_within(erased(controllers), objects, documents, time).await;
+    let asked = requests_by_path_within(erased(controllers), objects, documents, time).await;
     asked.get(path).copied().unwrap_or(0)
 }
 
 /// Lets controllers work for a time, each once it has what it reads; says how often each path was asked for.
-pub async fn paths_asked_within(
+pub async fn requests_by_path_within(
     controllers: Vec<Controller>,
     objects: impl IntoIterator<Item = Value>,
     documents: impl IntoIterator<Item = (&'static str, Value)>,
@@ -116,7 +116,7 @@ pub fn frozen(items: &[Value]) -> Value {
 }
 
 /// Lets controllers work on these objects until an event says this; says whether one did.
-pub async fn are_told(
+pub async fn records_event(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     words: &str,

@@ -1,9 +1,9 @@
-//! Tokens in Secrets that accounts once got without asking and nobody uses: marked as good no more, and after as long
-//! again deleted.
+//! The legacy ServiceAccount token cleaner: invalidates auto-generated token Secrets that have been unused for the clean-up
+//! period, and deletes them after another such period.
 //!
-//! In: Secrets of tokens with the days on which they were used last, since when that is written down, accounts, and
-//! Secrets that pods name. Out: Secrets that are marked or deleted. A token that somebody has asked for is left alone:
-//! no account names its Secret. Once a day everything is read; nothing is followed.
+//! Reads token Secrets with their last-used dates, the date on which tracking began, ServiceAccounts, and the Secrets that pods
+//! reference. A manually created token is left alone: no ServiceAccount lists its Secret. The cleaner lists everything once a
+//! day and watches nothing.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#legacy-serviceaccount-token-cleaner>
 
 use std::{
@@ -23,10 +23,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    conditional_write::only_version,
     context::BaseContext,
-    pages,
+    pagination,
     run::{self, Reconciled, gone},
-    written::only_version,
 };
 
 const TYPE: &str = "kubernetes.io/service-account-token";
@@ -180,13 +180,13 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
     let (namespace, name) = (meta::namespace(secret), meta::name(secret));
     match action {
         Action::Mark(day) => {
-            tracing::info!(namespace, name, "a token that nobody uses is good no more");
+            tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
             let patch = Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
             gone(client.patch::<Value>(SECRETS, namespace, name, None, patch).await.map(drop))
         }
         Action::Delete => {
-            tracing::info!(namespace, name, "a token that nobody has used is deleted");
+            tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
             // Somebody may have used it or taken the mark away: only the version that was judged is deleted.
             let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
             match client.delete(SECRETS, namespace, name, &options).await {
@@ -200,7 +200,7 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
 /// Every object.
 async fn all(client: &Client, key: ResourceKey, namespace: &str, field_selector: &str) -> Result<Vec<Value>, Error> {
     let mut found = Vec::new();
-    pages::each(client, key, namespace, field_selector, |object: Value| found.push(object)).await?;
+    pagination::each(client, key, namespace, field_selector, |object: Value| found.push(object)).await?;
     Ok(found)
 }
 

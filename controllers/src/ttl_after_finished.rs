@@ -1,4 +1,4 @@
-//! Finished Jobs that asked for it are deleted after their time.
+//! The TTL-after-finished controller: deletes a finished Job when its `ttlSecondsAfterFinished` expires.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/ttlafterfinished/>
 
@@ -11,10 +11,10 @@ use kontiki_client::{DeleteOptions, PropagationPolicy, reflector::ObjectKey};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    conditional_write::only_version,
     context::context,
     job::Job,
     run::{self, Reconciled, gone},
-    written::only_version,
 };
 
 context!(Context reads jobs);
@@ -79,7 +79,7 @@ mod tests {
     async fn a_job_stays_while_it_has_time_left() {
         for (hours, is_deleted) in [(23, false), (25, true)] {
             let job = ended_at(Timestamp::now() - SignedDuration::from_hours(hours));
-            let times = testing::asked_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
+            let times = testing::requests_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
             assert_eq!(times > 0, is_deleted, "after {hours} hours");
         }
     }

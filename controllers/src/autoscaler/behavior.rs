@@ -1,4 +1,4 @@
-//! How fast replicas may change: bounds, policies, and a memory of what was recommended. Pure.
+//! Scaling behavior: replica bounds, rate policies and stabilization over past recommendations. No I/O.
 //!
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#configurable-scaling-behavior>
 
@@ -60,7 +60,7 @@ pub struct Policy {
 
 /// What was recommended and done.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Past {
+pub struct History {
     recommendations: Vec<(Timestamp, i64)>,
     changes: Vec<(Timestamp, i64)>,
 }
@@ -91,7 +91,7 @@ fn since(now: Timestamp, seconds: i64) -> Timestamp {
     now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MIN)
 }
 
-impl Past {
+impl History {
     /// Notes that replicas were changed.
     pub fn changed(&mut self, by: i64, now: Timestamp) {
         self.changes.retain(|(at, _)| *at > since(now, 3600));
@@ -234,7 +234,7 @@ mod tests {
         Timestamp::from_second(100_000 + second).unwrap()
     }
 
-    fn decide(past: &mut Past, behavior: Value, current: i64, wanted: i64, second: i64) -> (i64, &'static str) {
+    fn decide(past: &mut History, behavior: Value, current: i64, wanted: i64, second: i64) -> (i64, &'static str) {
         let behavior: Option<Behavior> = serde_json::from_value(behavior).unwrap();
         let found = past.decide(current, wanted, Bounds { least: 2, most: 20, behavior: behavior.as_ref() }, at(second));
         (found.replicas, found.limited.or(found.stabilized).map_or("", |(reason, _)| reason))
@@ -260,7 +260,7 @@ mod tests {
         ];
         for (behavior, current, wanted, found) in cases {
             assert_eq!(
-                decide(&mut Past::default(), behavior.clone(), current, wanted, 0),
+                decide(&mut History::default(), behavior.clone(), current, wanted, 0),
                 found,
                 "{behavior} {current} {wanted}"
             );
@@ -269,25 +269,25 @@ mod tests {
 
     #[test]
     fn shrinking_waits_and_is_bounded() {
-        let mut past = Past::default();
+        let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 10, 10, 0), (10, ""));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 60), (10, "ScaleDownStabilized"));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 301), (3, ""));
         assert_eq!(decide(&mut past, Value::Null, 3, 1, 1000), (2, "TooFewReplicas"));
         let at_once = |policy: Value| json!({"scaleDown": {"stabilizationWindowSeconds": 0, "policies": [policy]}});
         let two = at_once(json!({"type": "Pods", "value": 2, "periodSeconds": 60}));
-        let mut past = Past::default();
+        let mut past = History::default();
         assert_eq!(decide(&mut past, two.clone(), 10, 3, 0), (8, "ScaleDownLimit"));
         past.changed(-2, at(0));
         assert_eq!(decide(&mut past, two.clone(), 8, 3, 30), (8, "ScaleDownLimit"), "two within a minute");
         assert_eq!(decide(&mut past, two, 8, 3, 61), (6, "ScaleDownLimit"));
         let tenth = at_once(json!({"type": "Percent", "value": 10, "periodSeconds": 60}));
-        assert_eq!(decide(&mut Past::default(), tenth, 15, 3, 0), (13, "ScaleDownLimit"));
+        assert_eq!(decide(&mut History::default(), tenth, 15, 3, 0), (13, "ScaleDownLimit"));
     }
 
     #[test]
     fn who_knows_nothing_of_the_past_does_not_shrink_at_once() {
-        let mut past = Past::default();
+        let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 0), (10, "ScaleDownStabilized"));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 299), (10, "ScaleDownStabilized"));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 301), (3, ""));
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn what_was_wanted_lately_is_still_grown_to() {
-        let mut past = Past::default();
+        let mut past = History::default();
         assert_eq!(decide(&mut past, Value::Null, 2, 15, 0), (4, "ScaleUpLimit"));
         assert_eq!(decide(&mut past, Value::Null, 4, 4, 15), (8, "ScaleUpLimit"));
         assert_eq!(decide(&mut past, json!({}), 8, 8, 30), (8, ""), "but not by rules");
@@ -308,14 +308,14 @@ mod tests {
         };
         let behavior = Behavior { scale_up: rule(10), scale_down: rule(80) };
         let bounds = Bounds { least: 1, most: 1000, behavior: Some(&behavior) };
-        assert_eq!(Past::default().decide(100, 900, bounds, at(0)).replicas, 111);
-        assert_eq!(Past::default().floor(5, behavior.scale_down.as_ref(), at(0)), 0);
+        assert_eq!(History::default().decide(100, 900, bounds, at(0)).replicas, 111);
+        assert_eq!(History::default().floor(5, behavior.scale_down.as_ref(), at(0)), 0);
     }
 
     #[test]
     fn growth_may_wait_too() {
         let slow = json!({"scaleUp": {"stabilizationWindowSeconds": 60}});
-        let mut past = Past::default();
+        let mut past = History::default();
         assert_eq!(decide(&mut past, slow.clone(), 3, 3, 0), (3, ""));
         assert_eq!(decide(&mut past, slow.clone(), 3, 6, 30), (3, "ScaleUpStabilized"));
         assert_eq!(decide(&mut past, slow, 3, 6, 61), (6, ""));

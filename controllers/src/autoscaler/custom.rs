@@ -1,7 +1,6 @@
-//! Metrics that others serve: of each pod, of one object, and of what is outside of the cluster.
+//! Replica proposals from custom and external metrics: the `Pods`, `Object` and `External` metric types.
 //!
-//! In: values from `custom.metrics.k8s.io` and `external.metrics.k8s.io`, for which adapters register themselves. Out: the
-//! replicas that they call for.
+//! The values come from `custom.metrics.k8s.io` and `external.metrics.k8s.io`, which metrics adapters register and serve.
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#support-for-metrics-apis>
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     CustomMetric, Metric, MetricIdentifier, TargetReference,
-    act::{Failure, Proposal, Seen},
+    sync::{Failure, Observed, Proposal},
     usage::{self, Resource, Sample, Target, ceil, float},
 };
 use crate::discovery;
@@ -45,7 +44,7 @@ struct Measurement {
 
 impl Measurement {
     fn milli(&self) -> Result<i64, String> {
-        self.value.parse::<Quantity>().map(Quantity::milli).map_err(|_| format!("{:?} is no quantity", self.value))
+        self.value.parse::<Quantity>().map(Quantity::milli).map_err(|_| format!("{:?} is not a valid quantity", self.value))
     }
 }
 
@@ -61,7 +60,7 @@ struct Version {
 }
 
 /// What a metric calls for; `None` for one that needs no adapter.
-pub async fn look(seen: &Seen<'_>, metric: &Metric) -> Option<Result<Proposal, Failure>> {
+pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Proposal, Failure>> {
     let namespace = &seen.autoscaler.metadata.namespace;
     let unable = |what: &str, error: String| format!("unable to get {what}: {error}");
     Some(match (&metric.pods, &metric.object, &metric.external) {
@@ -76,7 +75,7 @@ pub async fn look(seen: &Seen<'_>, metric: &Metric) -> Option<Result<Proposal, F
         }
         (_, _, Some(own)) => {
             let what = format!("external metric {namespace}/{}/{}", own.metric.name, shown(own.metric.selector.as_ref()));
-            of_outside(seen, own).await.map_err(|error| ("FailedGetExternalMetric", unable(&what, error)))
+            of_external(seen, own).await.map_err(|error| ("FailedGetExternalMetric", unable(&what, error)))
         }
         _ => return None,
     })
@@ -105,8 +104,8 @@ fn shown(selector: Option<&Value>) -> String {
 }
 
 /// Each pod has a value of its own, and is aimed at like usage.
-async fn of_pods(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
-    let wanted = quantity(own.target.average_value.as_ref())?.ok_or("no average value is aimed at")?;
+async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
+    let wanted = quantity(own.target.average_value.as_ref())?.ok_or("the target has no averageValue")?;
     let place = format!("namespaces/{}/pods/*/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let query = [("labelSelector", seen.selector.to_owned()), ("metricLabelSelector", labels(&own.metric))];
     let mut samples = std::collections::BTreeMap::new();
@@ -126,7 +125,7 @@ async fn of_pods(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String
 }
 
 /// One object, such as an Ingress, has a value that all pods share.
-async fn of_object(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
+async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let (object, namespace) = (&own.described_object, &seen.autoscaler.metadata.namespace);
     let metric = path_segment(&own.metric.name)?;
     let place = if object.kind == "Namespace" && !object.api_version.contains('/') {
@@ -151,7 +150,7 @@ async fn of_object(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, Stri
 }
 
 /// Something outside of the cluster, such as a queue, has values whose sum all pods share.
-async fn of_outside(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, String> {
+async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
     let path = format!("{EXTERNAL}/namespaces/{}/{}", seen.autoscaler.metadata.namespace, path_segment(&own.metric.name)?);
     let values = values(seen, &path, &[("labelSelector", labels(&own.metric))], "external").await?;
     let total = values.iter().try_fold(0_i64, |sum, one| Ok::<_, String>(sum.saturating_add(one.milli()?)))?;
@@ -164,14 +163,14 @@ async fn of_outside(seen: &Seen<'_>, own: &CustomMetric) -> Result<Proposal, Str
 }
 
 /// Replicas for a value that all pods share, in thousandths, and what is told of it.
-fn weigh(seen: &Seen<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value), String> {
+fn weigh(seen: &Observed<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value), String> {
     if let Some(wanted) = quantity(own.target.average_value.as_ref())? {
         let ratio = float(total) / (float(wanted) * float(seen.there));
         let replicas = if seen.tolerances.accept(ratio) { seen.there } else { ceil(float(total) / float(wanted)) };
         let each = ceil(float(total) / float(seen.there.max(1)));
         return Ok((replicas, json!({ "averageValue": text(each) })));
     }
-    let wanted = quantity(own.target.value.as_ref())?.ok_or("neither a value nor an average value is aimed at")?;
+    let wanted = quantity(own.target.value.as_ref())?.ok_or("the target has neither value nor averageValue")?;
     let (ratio, current) = (float(total) / float(wanted), json!({ "value": text(total) }));
     if seen.asked == 0 {
         return Ok((ceil(ratio), current));
@@ -190,7 +189,7 @@ fn weigh(seen: &Seen<'_>, own: &CustomMetric, total: i64) -> Result<(i64, Value)
 fn quantity(text: Option<&String>) -> Result<Option<i64>, String> {
     let Some(text) = text else { return Ok(None) };
     let found = text.parse::<Quantity>().ok().map(Quantity::milli).filter(|milli| *milli > 0);
-    found.map(Some).ok_or_else(|| format!("nothing can be aimed at {text:?}"))
+    found.map(Some).ok_or_else(|| format!("invalid target value {text:?}"))
 }
 
 fn text(milli: i64) -> String {
@@ -202,19 +201,19 @@ fn labels(metric: &MetricIdentifier) -> String {
 }
 
 /// Values of an object's metric, at least one, in the version that the adapter prefers.
-async fn custom(seen: &Seen<'_>, place: &str, query: &[(&str, String)]) -> Result<Vec<Measurement>, String> {
+async fn custom(seen: &Observed<'_>, place: &str, query: &[(&str, String)]) -> Result<Vec<Measurement>, String> {
     let group: Group = get(seen, CUSTOM, "custom").await?;
     values(seen, &format!("{CUSTOM}/{}/{place}", group.preferred_version.version), query, "custom").await
 }
 
-async fn values(seen: &Seen<'_>, path: &str, query: &[(&str, String)], api: &str) -> Result<Vec<Measurement>, String> {
+async fn values(seen: &Observed<'_>, path: &str, query: &[(&str, String)], api: &str) -> Result<Vec<Measurement>, String> {
     let given = query.iter().filter(|(_, value)| !value.is_empty());
     let query: Vec<_> = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))).collect();
     let found: Values = get(seen, &format!("{path}?{}", query.join("&")), api).await?;
     if found.items.is_empty() { Err(format!("no metrics returned from {api} metrics API")) } else { Ok(found.items) }
 }
 
-async fn get<T: DeserializeOwned>(seen: &Seen<'_>, path: &str, api: &str) -> Result<T, String> {
+async fn get<T: DeserializeOwned>(seen: &Observed<'_>, path: &str, api: &str) -> Result<T, String> {
     let failed = |error: String| format!("unable to fetch metrics from {api} metrics API: {error}");
     let body = seen.client.request(Method::GET, path.to_owned(), "", Bytes::new()).await;
     serde_json::from_slice(&body.map_err(|error| failed(error.to_string()))?).map_err(|error| failed(error.to_string()))

@@ -1,15 +1,15 @@
-//! HorizontalPodAutoscalers: as many replicas as the pods' usage calls for.
+//! The HorizontalPodAutoscaler controller: scales a workload to match the usage of its pods.
 //!
-//! In: the autoscaler, the scale of its target, the usage of its pods from `metrics.k8s.io`. Out: the target scaled, and
-//! the status. What usage calls for is in [`usage`], what other metrics do in [`custom`], how fast it is followed in [`behavior`],
-//! deeds in [`act`].
+//! Reads the autoscaler, its target's scale and pod usage from `metrics.k8s.io`; writes the scale and the autoscaler's status.
+//! [`usage`] computes replicas from usage, [`custom`] from other metrics, [`behavior`] limits the rate of change, and [`sync`]
+//! makes the API calls.
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/>
 
-mod act;
 pub mod behavior;
 mod custom;
 mod report;
 mod resource;
+mod sync;
 pub mod usage;
 
 use std::sync::Arc;
@@ -136,5 +136,5 @@ objects!(HorizontalPodAutoscaler);
 
 /// Begins to scale.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    act::start(context, cancel)
+    sync::start(context, cancel)
 }

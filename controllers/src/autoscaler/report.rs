@@ -1,4 +1,4 @@
-//! What an autoscaler tells of a look: events, conditions, status.
+//! Reports the result of an autoscaler sync as events, conditions and status.
 
 use jiff::Timestamp;
 use kontiki_api::resources::HORIZONTAL_POD_AUTOSCALERS;
@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::{HorizontalPodAutoscaler, behavior::Decision};
 use crate::{
     autoscaler::Context,
+    conditional_write::write_status,
     model::{Condition, second},
     pod_control::reference,
-    written::write_status,
 };
 
 /// What came of a look.
@@ -40,7 +40,7 @@ pub struct Report<'a> {
 
 impl Report<'_> {
     /// Records an event.
-    pub fn tell(&self, type_: EventType, reason: &str, message: String) {
+    pub fn record_event(&self, type_: EventType, reason: &str, message: String) {
         self.context.recorder.by("horizontal-pod-autoscaler").event(
             &reference(&self.autoscaler.metadata, HORIZONTAL_POD_AUTOSCALERS),
             type_,

@@ -1,6 +1,4 @@
-//! What the usage of processors and memory calls for.
-//!
-//! In: usage from `metrics.k8s.io`.
+//! Replica proposals from the CPU and memory usage that `metrics.k8s.io` reports.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::{
     Metric, ResourceMetric,
-    act::{Failure, Proposal, Seen},
-    usage::{self, Answer, Resource, Sample, Target},
+    sync::{Failure, Observed, Proposal},
+    usage::{self, Calculation, Resource, Sample, Target},
 };
 
 #[derive(Deserialize)]
@@ -46,7 +44,7 @@ fn resource(metric: &Metric) -> Option<&ResourceMetric> {
     }
 }
 
-fn shown(metric: &Metric, own: &ResourceMetric, answer: Answer) -> Value {
+fn shown(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> Value {
     let value = Quantity::from_milli(answer.average);
     let value = if own.name == "memory" { value.to_binary() } else { value.to_string() };
     let current = json!({ "averageUtilization": answer.utilization, "averageValue": value });
@@ -59,7 +57,7 @@ fn shown(metric: &Metric, own: &ResourceMetric, answer: Answer) -> Value {
 }
 
 /// What the usage of a resource calls for.
-pub async fn look(seen: &Seen<'_>, metric: &Metric) -> Result<Proposal, Failure> {
+pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, Failure> {
     let Some(own) = resource(metric) else {
         return Err(("InvalidMetricSourceType", format!("unknown metric source type {:?}", metric.r#type)));
     };
@@ -69,7 +67,7 @@ pub async fn look(seen: &Seen<'_>, metric: &Metric) -> Result<Proposal, Failure>
     let container = (metric.r#type == "ContainerResource").then_some(own.container.as_str());
     let (target, kind) = match (own.target.average_utilization, &own.target.average_value) {
         (_, Some(value)) => {
-            let value: Quantity = value.parse().map_err(|_| fail("the target is no quantity".to_owned()))?;
+            let value: Quantity = value.parse().map_err(|_| fail("the target is not a valid quantity".to_owned()))?;
             (Target::Average(value.milli()), "resource")
         }
         (Some(utilization), None) if container.is_some() => {
@@ -88,7 +86,7 @@ pub async fn look(seen: &Seen<'_>, metric: &Metric) -> Result<Proposal, Failure>
 }
 
 /// What pods used, from `metrics.k8s.io`.
-async fn samples(seen: &Seen<'_>, resource: &str, container: Option<&str>) -> Result<BTreeMap<String, Sample>, String> {
+async fn samples(seen: &Observed<'_>, resource: &str, container: Option<&str>) -> Result<BTreeMap<String, Sample>, String> {
     let params = kontiki_client::ListParams { label_selector: seen.selector.to_owned(), ..Default::default() };
     let namespace = &seen.autoscaler.metadata.namespace;
     let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?{}", params.query());

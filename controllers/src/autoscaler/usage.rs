@@ -1,4 +1,4 @@
-//! How many replicas a metric calls for. Pure.
+//! The replica calculator: the desired number of replicas for one metric. No I/O.
 //!
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#algorithm-details>
 
@@ -45,7 +45,7 @@ pub struct Resource<'a> {
 
 /// What a metric comes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Calculation {
     /// Replicas.
     pub replicas: i64,
     /// Hundredths of what the pods ask for, where that is known.
@@ -157,13 +157,13 @@ pub fn length(count: usize) -> i64 {
 }
 
 /// How usage stands to the target, and what it is.
-fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target: Target) -> Result<(f64, Answer), String> {
+fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target: Target) -> Result<(f64, Calculation), String> {
     let sum: i64 = samples.values().sum();
     let count = length(samples.len());
     let average = sum / count.max(1);
     match target {
         Target::Average(wanted) => {
-            Ok((float(average) / float(wanted.max(1)), Answer { replicas: 0, utilization: None, average }))
+            Ok((float(average) / float(wanted.max(1)), Calculation { replicas: 0, utilization: None, average }))
         }
         Target::Utilization(wanted) => {
             let asked: i64 = samples.keys().filter_map(|name| requests.get(name.as_str())).sum();
@@ -171,7 +171,7 @@ fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target
                 return Err("no metrics returned matched known pods".to_owned());
             }
             let utilization = sum * 100 / asked;
-            Ok((float(utilization) / float(wanted.max(1)), Answer { replicas: 0, utilization: Some(utilization), average }))
+            Ok((float(utilization) / float(wanted.max(1)), Calculation { replicas: 0, utilization: Some(utilization), average }))
         }
     }
 }
@@ -185,7 +185,7 @@ pub fn replicas(
     target: Target,
     tolerances: Tolerances,
     now: Timestamp,
-) -> Result<Answer, String> {
+) -> Result<Calculation, String> {
     if pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
@@ -207,7 +207,7 @@ pub fn replicas(
     let up_with_unready = !groups.unready.is_empty() && first > 1.0;
     if !up_with_unready && groups.missing.is_empty() {
         let replicas = if tolerances.accept(first) { current } else { ceil(first * float(length(groups.ready))) };
-        return Ok(Answer { replicas, ..answer });
+        return Ok(Calculation { replicas, ..answer });
     }
     // Of pods that nothing is known of the worst is assumed: busy when it would shrink, idle when it would grow.
     let busy = |name: &str| match target {
@@ -227,7 +227,7 @@ pub fn replicas(
     let wanted = ceil(second * float(length(used.len())));
     let backwards = (second < 1.0 && wanted > current) || (second > 1.0 && wanted < current);
     let keep = tolerances.accept(second) || flipped || backwards;
-    Ok(Answer { replicas: if keep { current } else { wanted }, ..answer })
+    Ok(Calculation { replicas: if keep { current } else { wanted }, ..answer })
 }
 
 #[cfg(test)]

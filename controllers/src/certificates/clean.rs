@@ -1,4 +1,4 @@
-//! Which requests are old enough to go.
+//! Decides which CertificateSigningRequests are old enough to delete.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::object::text;

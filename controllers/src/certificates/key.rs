@@ -1,7 +1,7 @@
-//! The authority's key, in whatever form its file has.
+//! Loads the CA's private key from any of the usual PEM encodings.
 //!
-//! The library that signs reads PKCS#8 alone (RFC 5208). kubeadm, `openssl genrsa` and `openssl ecparam` write the bare key (RFC 8017
-//! and RFC 5915), to which this adds what kind it is.
+//! The signing library reads only PKCS#8 (RFC 5208). kubeadm, `openssl genrsa` and `openssl ecparam` write PKCS#1 (RFC 8017) or
+//! SEC1 (RFC 5915) keys, which this module wraps with their algorithm identifier.
 
 use rcgen::{Error, KeyPair};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, pem::PemObject};

@@ -1,5 +1,5 @@
-//! Certificate signing requests: approved where a node may have what it asks for, signed with the cluster's authority,
-//! and taken away when they are old.
+//! The CertificateSigningRequest (CSR) controllers: approve kubelet requests that are authorized, sign approved requests with
+//! the cluster CA, and delete old requests.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
 mod clean;
@@ -142,6 +142,6 @@ mod tests {
             "spec": {"request": BASE64_STANDARD.encode(pem), "signerName": request::KUBELET_CLIENT, "username": "stranger",
                 "usages": ["digital signature", "client auth"]}});
         let reviews = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
-        assert!(testing::asked_within(&[start], [asking], [], Duration::from_secs(10), reviews).await > 1);
+        assert!(testing::requests_within(&[start], [asking], [], Duration::from_secs(10), reviews).await > 1);
     }
 }

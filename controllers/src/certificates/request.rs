@@ -1,4 +1,4 @@
-//! What a request asks for, whether it is decided, and whether its signer may sign it.
+//! Parses a CSR, reads its approval state, and validates it against the rules of its signer.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,7 @@ const OF_KEYS: [&str; 2] = ["digital signature", "key encipherment"];
 
 /// What a request asks for, and is proved to be of whoever has its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct ParsedRequest {
     /// The subject as it was written, DER.
     pub subject: Vec<u8>,
     /// The key with its algorithm as they were written, DER.
@@ -33,7 +33,7 @@ pub struct Asked {
     pub names: Vec<SanType>,
 }
 
-impl Asked {
+impl ParsedRequest {
     /// What Kubernetes calls the kinds of its alternative names, in the order in which it objects to them.
     fn kinds_of_names(&self) -> Vec<&'static str> {
         let kind = |name: &SanType| match name {
@@ -55,19 +55,19 @@ pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
 }
 
 /// Reads a request, or says why it is not to be signed.
-pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<Asked, &'static str> {
+pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'static str> {
     let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
     parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
     let subject = &parsed.certification_request_info.subject;
     // Who reads another one than is judged here would take the certificate for somebody else's.
     if subject.iter_common_name().count() > 1 {
-        return Err("the subject has several common names, use one");
+        return Err("the subject must not have more than one common name");
     }
     if subject.iter_attributes().any(|attribute| attribute.as_str().is_err()) {
-        return Err("the subject has an attribute that is no text, use UTF8String");
+        return Err("the subject has an attribute that is not a string, use UTF8String");
     }
     let text = |attribute: &AttributeTypeAndValue<'_>| attribute.as_str().map(str::to_owned).ok();
-    let mut asked = Asked {
+    let mut asked = ParsedRequest {
         subject: subject.as_raw().to_vec(),
         key: parsed.certification_request_info.subject_pki.raw.to_vec(),
         common_name: subject.iter_common_name().find_map(text).unwrap_or_default(),
@@ -84,14 +84,14 @@ pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<Asked, &'static st
 }
 
 fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
-    let ascii = |text: &str| text.try_into().map_err(|_| "an alternative name is not ASCII");
+    let ascii = |text: &str| text.try_into().map_err(|_| "a subject alternative name is not ASCII");
     Ok(Some(match *name {
         GeneralName::DNSName(text) => SanType::DnsName(ascii(text)?),
         GeneralName::RFC822Name(text) => SanType::Rfc822Name(ascii(text)?),
         GeneralName::URI(text) => SanType::URI(ascii(text)?),
         GeneralName::IPAddress(bytes) => {
             let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-            SanType::IpAddress(address.map_err(|_| "an alternative name is no IP address")?)
+            SanType::IpAddress(address.map_err(|_| "a subject alternative name is not a valid IP address")?)
         }
         _ => return Ok(None),
     }))
@@ -121,7 +121,7 @@ pub fn usages(object: &Value) -> Vec<&str> {
 }
 
 /// Why a signer does not sign a request, if it does not.
-pub fn refuse(object: &Value, asked: &Asked) -> Option<String> {
+pub fn refuse(object: &Value, asked: &ParsedRequest) -> Option<String> {
     let (usages, kinds) = (usages(object), asked.kinds_of_names());
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
     let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");

@@ -1,4 +1,4 @@
-//! Signs with the cluster's authority.
+//! Signs certificates with the cluster CA.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
@@ -31,13 +31,13 @@ pub enum SignerError {
     #[error("{0}")]
     Refused(String),
     /// The authority is over.
-    #[error("the signer has expired: NotAfter={0}; renew the cluster's authority")]
+    #[error("the signer has expired: NotAfter={0}; renew the cluster CA")]
     Expired(Timestamp),
     /// No certificate can say when it ends.
     #[error("the time is out of range")]
     Time,
     /// The subject that was asked for cannot be put into a certificate.
-    #[error("the subject cannot be written")]
+    #[error("cannot encode the subject")]
     Subject,
 }
 
@@ -49,9 +49,9 @@ pub struct Signer {
 }
 
 /// Holds the place of a request's key, and gives the certificate an identifier that follows from that.
-struct StandIn<'a>(&'a [u8]);
+struct PlaceholderKey<'a>(&'a [u8]);
 
-impl PublicKeyData for StandIn<'_> {
+impl PublicKeyData for PlaceholderKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.0
     }
@@ -91,7 +91,7 @@ impl Signer {
         parameters.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
         parameters.extended_key_usages = usages.iter().filter_map(|usage| extended_usage(usage)).collect();
         parameters.subject_alt_names = asked.names;
-        let made = parameters.signed_by(&StandIn(&asked.key), &self.issuer)?;
+        let made = parameters.signed_by(&PlaceholderKey(&asked.key), &self.issuer)?;
         let sign = |signed: &[u8]| self.issuer.key().sign(signed).ok();
         let made = subject::replace(made.der(), &asked.subject, &asked.key, sign).ok_or(SignerError::Subject)?;
         Ok(BASE64_STANDARD.encode(pem(&made)))

@@ -1,7 +1,7 @@
-//! Gives a certificate the subject and the key that were asked for, letter for letter. Pure.
+//! Copies the requested subject and public key into a certificate byte for byte. No I/O.
 //!
-//! The library that makes certificates knows one value of each attribute, and a user may be in many groups; and of keys it knows only
-//! those that it could sign with.
+//! The certificate library supports one value per subject attribute, but a user can be in many groups. It also supports only the
+//! key types that it can sign with.
 
 use x509_parser::asn1_rs::{Any, BitString, FromDer, Sequence, ToDer};
 

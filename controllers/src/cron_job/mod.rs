@@ -1,6 +1,7 @@
-//! CronJobs: a Job each time that a schedule comes round.
+//! The CronJob controller: creates a Job at each scheduled time.
 //!
-//! In: the CronJob and its Jobs. Out: Jobs created and deleted, and the status. When is in [`schedule`], what in [`plan`].
+//! Reads the CronJob and its Jobs; creates and deletes Jobs and writes the status. [`schedule`] computes the times and [`plan`]
+//! the actions.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>
 
 pub mod plan;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::plan::job_name;
 use crate::{
+    conditional_write::write_status,
     context::context,
     indexers,
     job::Job,
@@ -30,7 +32,6 @@ use crate::{
     model::{Meta, objects},
     pod_control::{Owner, reference},
     run::{self, Reconciled, gone, seen},
-    written::write_status,
 };
 
 context!(Context reads cron_jobs, jobs);
@@ -109,8 +110,8 @@ objects!(CronJob);
 /// Begins to look after CronJobs.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("cronjob");
-    run::tell_own(&context.cron_jobs, &queue);
-    run::tell_owner(&context.jobs, &queue, "CronJob", |_| Vec::new());
+    run::enqueue_changed(&context.cron_jobs, &queue);
+    run::enqueue_owner(&context.jobs, &queue, "CronJob", |_| Vec::new());
     run::controller(context, &queue, "cronjob", cancel, reconcile)
 }
 
@@ -128,12 +129,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             Err(error) => return Err(error),
         }
     }
-    let unheard = unheard_of(&context, &cron_job, &jobs).await?;
+    let unheard = uncached_active_jobs(&context, &cron_job, &jobs).await?;
     jobs.extend(unheard);
     let owner = Owner { key: CRON_JOBS, meta: &cron_job.metadata };
     let plan = plan::plan(&cron_job, &jobs, Timestamp::now());
-    for (type_, reason, message) in &plan.tales {
-        owner.tell(&context, *type_, reason, message.clone());
+    for (type_, reason, message) in &plan.events {
+        owner.record_event(&context, *type_, reason, message.clone());
     }
     let mut status = plan.status;
     // History that cannot be cut holds up no start.
@@ -164,7 +165,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 }
 
 /// Active Jobs that are there although the picture lacks them: a status may be heard of before the Job that it lists.
-async fn unheard_of(context: &Context, cron_job: &CronJob, jobs: &[Arc<Job>]) -> Result<Vec<Arc<Job>>, Error> {
+async fn uncached_active_jobs(context: &Context, cron_job: &CronJob, jobs: &[Arc<Job>]) -> Result<Vec<Arc<Job>>, Error> {
     let mut found = Vec::new();
     for active in &cron_job.status.active {
         if jobs.iter().any(|job| job.metadata.uid == active.uid) {
@@ -186,13 +187,13 @@ async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Er
     let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::with_uid(&meta.uid) };
     match gone(context.client().delete(JOBS, &meta.namespace, &meta.name, &options).await) {
         Ok(()) => {
-            owner.tell(context, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", meta.name));
+            owner.record_event(context, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", meta.name));
             let goes = |now: &Job| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
             seen(|| context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
             Ok(())
         }
         Err(error) => {
-            owner.tell(context, EventType::Warning, "FailedDelete", format!("Deleted job: {error}"));
+            owner.record_event(context, EventType::Warning, "FailedDelete", format!("Deleted job: {error}"));
             Err(error)
         }
     }
@@ -221,7 +222,7 @@ async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: 
         Ok(job) => {
             let job: Job = job;
             metrics::cron_job_started(Duration::try_from(Timestamp::now().duration_since(at)).unwrap_or_default());
-            owner.tell(context, EventType::Normal, "SuccessfulCreate", format!("Created job {}", job.metadata.name));
+            owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created job {}", job.metadata.name));
             job
         }
         Err(error) if error.is_already_exists() => {
@@ -234,7 +235,7 @@ async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: 
         }
         Err(error) => {
             if !error.is_namespace_terminating() {
-                owner.tell(context, EventType::Warning, "FailedCreate", format!("Error creating job: {error}"));
+                owner.record_event(context, EventType::Warning, "FailedCreate", format!("Error creating job: {error}"));
             }
             return Err(error);
         }

@@ -1,4 +1,4 @@
-//! When a CronJob starts a Job, and which of its Jobs go. Pure.
+//! Decides when a CronJob starts a Job and which of its Jobs to delete. No I/O.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ const MARGIN: Duration = Duration::from_millis(100);
 const MISSED_MAX: i64 = 100;
 
 /// Something to tell.
-pub type Tale = (EventType, &'static str, String);
+pub type PlannedEvent = (EventType, &'static str, String);
 
 /// What to do.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -28,7 +28,7 @@ pub struct Plan {
     /// The status, before a Job is started.
     pub status: CronJobStatus,
     /// What to tell.
-    pub tales: Vec<Tale>,
+    pub events: Vec<PlannedEvent>,
     /// When to look again without news.
     pub again: Option<Duration>,
 }
@@ -82,12 +82,12 @@ pub fn job_name(name: &str, at: Timestamp) -> String {
 /// Decides. `jobs` are its own.
 pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone(), ..Plan::default() };
-    look_back(jobs, &mut plan);
+    prune_active(jobs, &mut plan);
     plan.forget = surplus(job, jobs);
     if job.metadata.is_deleted() || job.spec.suspend {
         return plan;
     }
-    let warn = |plan: &mut Plan, reason, message| plan.tales.push((EventType::Warning, reason, message));
+    let warn = |plan: &mut Plan, reason, message| plan.events.push((EventType::Warning, reason, message));
     let text = &job.spec.schedule;
     if let Some(zone) = &job.spec.time_zone
         && let Err(error) = Schedule::parse("@daily", Some(zone))
@@ -134,7 +134,7 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     match job.spec.concurrency_policy.as_str() {
         "Forbid" if !plan.status.active.is_empty() => {
             let words = "Not starting job because prior execution is running and concurrency policy is Forbid".to_owned();
-            plan.tales.push((EventType::Normal, "JobAlreadyActive", words));
+            plan.events.push((EventType::Normal, "JobAlreadyActive", words));
             return plan;
         }
         "Replace" => {
@@ -148,21 +148,21 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
 }
 
 /// Takes what has ended, or is gone, off the list of what is active.
-fn look_back(jobs: &[Arc<Job>], plan: &mut Plan) {
+fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
     for job in jobs {
         let meta = &job.metadata;
         let listed = plan.status.active.iter().any(|active| active.uid == meta.uid);
         let Some(end) = job.ended() else {
             if !listed {
                 let words = format!("Saw a job that the controller did not create or forgot: {}", meta.name);
-                plan.tales.push((EventType::Warning, "UnexpectedJob", words));
+                plan.events.push((EventType::Warning, "UnexpectedJob", words));
             }
             continue;
         };
         if listed {
             plan.status.active.retain(|active| active.uid != meta.uid);
             let words = format!("Saw completed job: {}, condition: {}", meta.name, end.r#type);
-            plan.tales.push((EventType::Normal, "SawCompletedJob", words));
+            plan.events.push((EventType::Normal, "SawCompletedJob", words));
         }
         if end.r#type == "Complete" {
             plan.status.last_successful_time = plan.status.last_successful_time.max(job.status.completion_time);
@@ -172,7 +172,7 @@ fn look_back(jobs: &[Arc<Job>], plan: &mut Plan) {
         plan.status.active.iter().filter(|active| !jobs.iter().any(|job| job.metadata.uid == active.uid)).cloned().collect();
     for active in missing {
         plan.status.active.retain(|one| one.uid != active.uid);
-        plan.tales.push((EventType::Normal, "MissingJob", format!("Active job went missing: {}", active.name)));
+        plan.events.push((EventType::Normal, "MissingJob", format!("Active job went missing: {}", active.name)));
     }
 }
 

@@ -1,7 +1,7 @@
-//! Cron schedules as Kubernetes understands them: five fields, names, ranges, steps, `@daily` and the like,
-//! `@every`, and a time zone. Pure.
+//! Cron schedules in the syntax that Kubernetes accepts: five fields, names, ranges, steps, descriptors such as `@daily` and
+//! `@every`, and a time zone. No I/O.
 //!
-//! Hours that a clock jumps over in spring do not come; hours that it repeats in autumn come twice.
+//! A time that daylight saving skips does not fire; a time that it repeats fires twice.
 
 use std::time::Duration;
 

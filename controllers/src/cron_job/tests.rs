@@ -1,4 +1,4 @@
-//! A CronJob's plans as tables.
+//! Table tests of CronJob plans, and tests of the controller against the fake API server.
 #![allow(clippy::unwrap_used)]
 
 use super::{plan::plan, *};
@@ -36,7 +36,7 @@ fn decide(job: &CronJob, existing: &str, now: &str) -> (Option<String>, Vec<&'st
     let names = |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
     let mut gone = names(&plan.replace);
     gone.extend(names(&plan.forget));
-    let told = plan.tales.iter().map(|(_, reason, _)| *reason).collect();
+    let told = plan.events.iter().map(|(_, reason, _)| *reason).collect();
     (plan.start.map(|at| at.to_string()), told, gone, plan.again.map(|again| again.as_secs()))
 }
 
@@ -157,16 +157,19 @@ async fn a_job_that_was_not_heard_of_yet_forbids_the_next() {
     // No watch tells of anything after such a version.
     let behind = ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
     let objects = [due("c", "Forbid", &active(&["a"])), child("a", false)];
-    assert_eq!(testing::asked_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS).await, 0);
+    assert_eq!(testing::requests_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS).await, 0);
     let objects = [due("c", "Forbid", &active(&["a"]))];
-    assert!(testing::asked_within(&[start], objects, [no_new_jobs()], A_WHILE, ALL_JOBS).await > 0, "one that is gone does not");
+    assert!(
+        testing::requests_within(&[start], objects, [no_new_jobs()], A_WHILE, ALL_JOBS).await > 0,
+        "one that is gone does not"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn history_that_cannot_be_cut_holds_up_no_start() {
     let objects = [due("c", "Allow", &json!({})), child("a", true)];
     let documents = [("DELETE /apis/batch/v1/namespaces/n/jobs/a", refusal()), no_new_jobs()];
-    assert!(testing::asked_within(&[start], objects, documents, A_WHILE, ALL_JOBS).await > 0);
+    assert!(testing::requests_within(&[start], objects, documents, A_WHILE, ALL_JOBS).await > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,5 +177,5 @@ async fn one_that_was_made_anew_does_not_judge_the_jobs_of_the_one_before() {
     let objects = [due("c", "Allow", &json!({})), child("a", true), child("b", false)];
     let documents = [("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))), no_new_jobs()];
     let path = "/apis/batch/v1/namespaces/n/jobs/a";
-    assert_eq!(testing::asked_within(&[start], objects, documents, A_WHILE, path).await, 0);
+    assert_eq!(testing::requests_within(&[start], objects, documents, A_WHILE, path).await, 0);
 }

@@ -1,7 +1,7 @@
-//! DaemonSets: one pod on each node that suits.
+//! The DaemonSet controller: runs one pod on each eligible node.
 //!
-//! In: the set, the nodes, the pods near it, the revisions of its template. Out: pods created and deleted, the
-//! history kept, and the status. Where pods belong is in [`placement`], what comes and goes in [`plan`].
+//! Reads the DaemonSet, nodes, its own and orphaned pods, and its ControllerRevisions; creates and deletes pods, maintains the
+//! revision history and writes the status. [`placement`] selects the nodes and [`plan`] the pods to create and delete.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>
 
 pub mod placement;
@@ -38,7 +38,7 @@ use crate::{
 context!(Context reads daemon_sets, controller_revisions, nodes, pods);
 
 /// First and longest time for which a failed pod of a node is left as it is.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15 * 60));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// What the API server notes of a template's generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 
@@ -78,9 +78,9 @@ struct Failures(Mutex<HashMap<(String, String), (u32, Timestamp)>>);
 
 impl Failures {
     /// How long the node's failed pod is left as it is.
-    fn patience(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
+    fn backoff(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
         let (count, at) = *self.0.lock().get(&(uid.to_owned(), node.to_owned()))?;
-        let wait = PATIENCE.0.saturating_mul(1 << count.saturating_sub(1).min(20)).min(PATIENCE.1);
+        let wait = BACKOFF.0.saturating_mul(1 << count.saturating_sub(1).min(20)).min(BACKOFF.1);
         let left = SignedDuration::try_from(wait).ok()?.checked_sub(now.duration_since(at))?;
         Duration::try_from(left).ok().filter(|left| !left.is_zero())
     }
@@ -88,7 +88,7 @@ impl Failures {
     fn note(&self, uid: &str, node: &str, now: Timestamp) {
         let mut failures = self.0.lock();
         // What has been well for twice the longest time begins anew; so the map does not grow for ever.
-        let old = SignedDuration::try_from(PATIENCE.1 * 2).unwrap_or_default();
+        let old = SignedDuration::try_from(BACKOFF.1 * 2).unwrap_or_default();
         failures.retain(|_, (_, at)| now.duration_since(*at) < old);
         let entry = failures.entry((uid.to_owned(), node.to_owned())).or_insert((0, now));
         *entry = (entry.0.saturating_add(1), now);
@@ -98,9 +98,9 @@ impl Failures {
 /// Begins to look after DaemonSets.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("daemonset");
-    run::tell_own(&context.daemon_sets, &queue);
+    run::enqueue_changed(&context.daemon_sets, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.pods, &queue, "DaemonSet", move |pod| {
+    run::enqueue_owner(&context.pods, &queue, "DaemonSet", move |pod| {
         let sets = adopting.daemon_sets.in_namespace(&pod.namespace);
         let selects = |set: &&Arc<DaemonSet>| set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
         sets.iter().filter(selects).map(|set| set.metadata.key()).collect()
@@ -135,13 +135,13 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let owner = Owner { key: DAEMON_SETS, meta: &set.metadata };
     let Some(selector) = set.spec.selector.as_ref().filter(|selector| !selector.is_empty()) else {
         let message = "This daemon set is selecting all pods. A non-empty selector is required.";
-        owner.tell(&context, EventType::Warning, "SelectingAll", message);
+        owner.record_event(&context, EventType::Warning, "SelectingAll", message);
         return Ok(None);
     };
     if set.metadata.is_deleted() {
         return Ok(None);
     }
-    let wait = context.unseen.wait_of(&set.metadata);
+    let wait = context.expectations.wait_of(&set.metadata);
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history =
         revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, REVISION_HASH)
@@ -150,14 +150,14 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let hash = history.update.metadata.label(REVISION_HASH).to_owned();
     let selects = |pod: &Pod| selector.matches(&pod.metadata.labels);
     let claim = pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
-    let pods = by_node(pod_control::enact(&context, owner, PODS, claim, &[]).await?);
+    let pods = by_node(pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?);
     let placement = Placement::of(&set.spec.template);
-    let nodes = context.nodes.list().iter().map(|node| (node.metadata.name.clone(), placement.suits(node))).collect();
+    let nodes = context.nodes.list().iter().map(|node| (node.metadata.name.clone(), placement.eligibility(node))).collect();
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
     let now = Timestamp::now();
     let uid = &set.metadata.uid;
     let plan = if wait.is_some() { Plan { again: wait, ..Plan::default() } } else { decide(&seen, &failures, now) };
-    tell_ended(&context, owner, &plan);
+    record_ended_pods(&context, owner, &plan);
     for pod in plan.ended.iter().filter(|pod| pod.status.phase == "Failed") {
         failures.note(uid, pod.target_node(), now);
     }
@@ -187,11 +187,11 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
 
 /// Nodes get their pods first; only then are old pods replaced.
 fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
-    let plan = plan::manage(seen, now, |node| failures.patience(&seen.set.metadata.uid, node, now));
+    let plan = plan::manage(seen, now, |node| failures.backoff(&seen.set.metadata.uid, node, now));
     if plan.create.is_empty() && plan.delete.is_empty() { Plan { again: plan.again, ..plan::roll(seen, now) } } else { plan }
 }
 
-fn tell_ended(context: &Context, owner: Owner<'_>, plan: &Plan) {
+fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
     for pod in &plan.ended {
         let (meta, node) = (&pod.metadata, pod.target_node());
         let (type_, reason, what, verb) = if pod.status.phase == "Failed" {
@@ -200,7 +200,7 @@ fn tell_ended(context: &Context, owner: Owner<'_>, plan: &Plan) {
             (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete")
         };
         let message = format!("Found {what} daemon pod {}/{} on node {node}, will try to {verb} it", meta.namespace, meta.name);
-        owner.tell(context, type_, reason, message);
+        owner.record_event(context, type_, reason, message);
     }
 }
 
@@ -212,7 +212,7 @@ async fn act(context: &Context, set: &DaemonSet, owner: Owner<'_>, plan: &Plan, 
         if !generation.is_empty() {
             pod["metadata"]["labels"]["pod-template-generation"] = json!(generation);
         }
-        placement::aim(&mut pod, node);
+        placement::pin_to_node(&mut pod, node);
         pod
     };
     let pods: Vec<_> = plan.create.iter().take(pod_control::BURST_MAX).map(pod).collect();

@@ -1,4 +1,4 @@
-//! On which nodes a DaemonSet's pods belong. Pure.
+//! Decides which nodes should run a DaemonSet's pod. No I/O.
 
 use kontiki_api::{
     node_selector::RequiredNodeAffinity,
@@ -35,7 +35,7 @@ fn tolerated(host_network: bool) -> impl Iterator<Item = (&'static str, &'static
 
 /// Whether a node gets a pod, and whether one that is there may stay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Suits {
+pub struct Eligibility {
     /// A pod is started there.
     pub start: bool,
     /// A pod that is there stays.
@@ -53,19 +53,19 @@ impl Placement {
     }
 
     /// Whether a node suits.
-    pub fn suits(&self, node: &Node) -> Suits {
+    pub fn eligibility(&self, node: &Node) -> Eligibility {
         let Meta { name, labels, .. } = &node.metadata;
         if self.node_name.as_ref().is_some_and(|wanted| wanted != name) || !self.affinity.matches(name, labels) {
-            return Suits { start: false, stay: false };
+            return Eligibility { start: false, stay: false };
         }
         let taints = &node.spec.taints;
         let start = untolerated(taints, &self.tolerations, &[NO_SCHEDULE, NO_EXECUTE]).is_none();
-        Suits { start, stay: start || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none() }
+        Eligibility { start, stay: start || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none() }
     }
 }
 
 /// Makes a pod one for that node alone: by affinity to the node's name, so that the scheduler still decides.
-pub fn aim(pod: &mut Value, node: &str) {
+pub fn pin_to_node(pod: &mut Value, node: &str) {
     let host_network = pod["spec"]["hostNetwork"] == true;
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
     for (key, effect) in tolerated(host_network) {
@@ -118,8 +118,8 @@ mod tests {
             (json!({"hostNetwork": true}), taint("node.kubernetes.io/network-unavailable", "NoSchedule"), (true, true)),
         ];
         for (spec, taints, (start, stay)) in cases {
-            let found = Placement::of(&json!({ "spec": spec })).suits(&node("n", taints.clone()));
-            assert_eq!(found, Suits { start, stay }, "{spec} {taints}");
+            let found = Placement::of(&json!({ "spec": spec })).eligibility(&node("n", taints.clone()));
+            assert_eq!(found, Eligibility { start, stay }, "{spec} {taints}");
         }
     }
 
@@ -129,7 +129,7 @@ mod tests {
         let mut for_a_time = for_ever.clone();
         for_a_time["tolerationSeconds"] = json!(300);
         let mut pod = json!({"spec": {"tolerations": [for_a_time]}});
-        aim(&mut pod, "n");
+        pin_to_node(&mut pod, "n");
         assert_eq!(pod["spec"]["tolerations"][0], for_ever);
         assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), TOLERATED.len());
     }
@@ -137,12 +137,12 @@ mod tests {
     #[test]
     fn a_pod_is_aimed_at_its_node_alone() {
         let mut pod = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{}]}}}}});
-        aim(&mut pod, "n");
+        pin_to_node(&mut pod, "n");
         let aimed: crate::model::Pod = serde_json::from_value(pod.clone()).unwrap();
         assert_eq!(aimed.target_node(), "n");
         assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), TOLERATED.len());
         let again = pod.clone();
-        aim(&mut pod, "n");
+        pin_to_node(&mut pod, "n");
         assert_eq!(pod, again);
     }
 }

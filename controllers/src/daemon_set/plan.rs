@@ -1,13 +1,13 @@
-//! Which of a DaemonSet's pods come and go. Pure.
+//! Decides which of a DaemonSet's pods to create and delete. No I/O.
 //!
-//! [`manage`] keeps one pod on each node that suits; when it has nothing to do, [`roll`] replaces old pods.
-//! Invariant: no more pods are unavailable, or surplus, than the update strategy allows.
+//! [`manage`] keeps one pod on each eligible node; when it has nothing to do, [`roll`] replaces outdated pods.
+//! Invariant: unavailable and surge pods never exceed the limits of the update strategy.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 
-use super::{DaemonSet, placement::Suits};
+use super::{DaemonSet, placement::Eligibility};
 use crate::{
     model::{Pod, part},
     revisions::REVISION_HASH,
@@ -37,7 +37,7 @@ pub struct Observed<'a> {
     /// The set.
     pub set: &'a DaemonSet,
     /// Every node and whether it suits.
-    pub nodes: &'a BTreeMap<String, Suits>,
+    pub nodes: &'a BTreeMap<String, Eligibility>,
     /// The set's pods.
     pub pods: &'a ByNode,
     /// Hash of the present template's revision.
@@ -46,7 +46,7 @@ pub struct Observed<'a> {
 
 impl Observed<'_> {
     fn wanted(&self) -> i64 {
-        i64::try_from(self.nodes.values().filter(|suits| suits.start).count()).unwrap_or(i64::MAX)
+        i64::try_from(self.nodes.values().filter(|eligibility| eligibility.start).count()).unwrap_or(i64::MAX)
     }
 
     /// Pods beyond one a node, and pods that may be missing.
@@ -86,17 +86,17 @@ fn by_age(pods: &mut [Arc<Pod>]) {
 }
 
 /// One pod on each node that suits, none elsewhere. `patience` says how long a failed pod of a node is left as it is.
-pub fn manage(seen: &Observed<'_>, now: Timestamp, patience: impl Fn(&str) -> Option<Duration>) -> Plan {
+pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Option<Duration>) -> Plan {
     let mut plan = Plan::default();
-    for (node, suits) in seen.nodes {
+    for (node, eligibility) in seen.nodes {
         let Some(pods) = seen.pods.get(node) else {
-            if suits.start {
+            if eligibility.start {
                 plan.create.push(node.clone());
             }
             continue;
         };
         let mut living: Vec<_> = pods.iter().filter(|pod| !pod.metadata.is_deleted()).cloned().collect();
-        if !suits.stay {
+        if !eligibility.stay {
             plan.delete.append(&mut living);
             continue;
         }
@@ -104,7 +104,7 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, patience: impl Fn(&str) -> Op
             if !pod.has_ended() {
                 return true;
             }
-            match patience(node).filter(|_| pod.status.phase == "Failed") {
+            match backoff(node).filter(|_| pod.status.phase == "Failed") {
                 Some(wait) => plan.again = crate::run::sooner(plan.again, Some(wait)),
                 None => {
                     plan.ended.push(Arc::clone(pod));
@@ -116,7 +116,7 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, patience: impl Fn(&str) -> Op
         by_age(&mut living);
         if !seen.surges() {
             plan.delete.extend(living.into_iter().skip(1));
-        } else if living.is_empty() && suits.start && pods.iter().all(|pod| pod.metadata.is_deleted()) {
+        } else if living.is_empty() && eligibility.start && pods.iter().all(|pod| pod.metadata.is_deleted()) {
             plan.create.push(node.clone());
         } else {
             plan.delete.extend(superfluous(seen, living, now));
@@ -154,7 +154,7 @@ pub fn roll(seen: &Observed<'_>, now: Timestamp) -> Plan {
 }
 
 fn nodes_with_pods<'a>(seen: &'a Observed<'_>) -> impl Iterator<Item = (&'a String, &'a [Arc<Pod>])> {
-    let empty = seen.nodes.iter().filter(|(node, suits)| suits.start && !seen.pods.contains_key(*node));
+    let empty = seen.nodes.iter().filter(|(node, eligibility)| eligibility.start && !seen.pods.contains_key(*node));
     let none: &[Arc<Pod>] = &[];
     seen.pods.iter().map(|(node, pods)| (node, pods.as_slice())).chain(empty.map(move |(node, _)| (node, none)))
 }
@@ -189,10 +189,10 @@ fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
             continue;
         };
         available += i64::from(old.or(new).is_some_and(|pod| seen.is_available(pod, now)));
-        let suits = seen.nodes.get(node).is_some_and(|suits| suits.start);
+        let eligibility = seen.nodes.get(node).is_some_and(|eligibility| eligibility.start);
         match (new, old) {
             (_, None) => {}
-            (None, Some(old)) => match (seen.is_available(old, now), suits) {
+            (None, Some(old)) => match (seen.is_available(old, now), eligibility) {
                 (false, false) => plan.delete.push(Arc::clone(old)),
                 (false, true) => plan.create.push(node.clone()),
                 (true, false) => unwanted.push(Arc::clone(old)),

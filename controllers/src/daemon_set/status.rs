@@ -1,4 +1,4 @@
-//! The status of a DaemonSet. Pure.
+//! Computes the status of a DaemonSet. No I/O.
 
 use std::time::Duration;
 
@@ -23,11 +23,11 @@ const COUNTS: [&str; 7] = [
 pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, Option<Duration>) {
     let (mut current, mut misplaced, mut desired, mut ready, mut updated, mut available) = (0, 0, 0, 0, 0, 0);
     let mut again = None;
-    for (node, suits) in seen.nodes {
+    for (node, eligibility) in seen.nodes {
         let pods = seen.pods.get(node).map_or(&[][..], Vec::as_slice);
         // The oldest speaks for the node.
         let first = pods.iter().min_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp));
-        if !suits.start {
+        if !eligibility.start {
             misplaced += i64::from(first.is_some());
             continue;
         }

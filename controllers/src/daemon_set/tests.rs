@@ -1,9 +1,9 @@
-//! A DaemonSet's plans and status as tables.
+//! Table tests of DaemonSet plans and status.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 
-use super::{placement::Suits, plan::*, status::status, *};
+use super::{placement::Eligibility, plan::*, status::status, *};
 
 const READY: &str = "2026-01-01T00:00:00Z";
 
@@ -33,18 +33,18 @@ fn pod(text: &str) -> Arc<Pod> {
         pod["metadata"]["deletionTimestamp"] = json!(READY);
     }
     if has('?') {
-        placement::aim(&mut pod, node);
+        placement::pin_to_node(&mut pod, node);
         pod["spec"]["nodeName"] = json!("");
     }
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-fn nodes(names: &str) -> BTreeMap<String, Suits> {
-    let suits = |name: &str| match name.strip_suffix('x') {
-        Some(name) => (name.to_owned(), Suits { start: false, stay: false }),
-        None => (name.to_owned(), Suits { start: true, stay: true }),
+fn nodes(names: &str) -> BTreeMap<String, Eligibility> {
+    let eligibility = |name: &str| match name.strip_suffix('x') {
+        Some(name) => (name.to_owned(), Eligibility { start: false, stay: false }),
+        None => (name.to_owned(), Eligibility { start: true, stay: true }),
     };
-    names.split(' ').map(suits).collect()
+    names.split(' ').map(eligibility).collect()
 }
 
 fn pods(texts: &str) -> ByNode {
@@ -86,10 +86,10 @@ fn a_failed_pod_is_left_for_a_while_when_it_fails_again() {
     let plan = manage(&seen, now(), |_| Some(Duration::from_secs(4)));
     assert_eq!((show(&plan), plan.again), ("+ -".to_owned(), Some(Duration::from_secs(4))));
     let failures = Failures::default();
-    assert_eq!(failures.patience("ds", "a", now()), None);
+    assert_eq!(failures.backoff("ds", "a", now()), None);
     failures.note("ds", "a", now());
     failures.note("ds", "a", now());
-    assert_eq!(failures.patience("ds", "a", now()), Some(Duration::from_secs(2)));
+    assert_eq!(failures.backoff("ds", "a", now()), Some(Duration::from_secs(2)));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn updates_stay_within_their_bounds() {
 
 #[test]
 fn a_share_of_no_nodes_takes_no_pod_away() {
-    let nodes = BTreeMap::from([("a".to_owned(), Suits { start: false, stay: true })]);
+    let nodes = BTreeMap::from([("a".to_owned(), Eligibility { start: false, stay: true })]);
     let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
     let cases = [(json!({"maxUnavailable": "10%"}), "p@a:0+"), (surge.clone(), "p@a:0+"), (surge, "p@a:0+ q@a:1")];
     for (strategy, existing) in cases {

@@ -1,8 +1,8 @@
-//! Deployments: a ReplicaSet for each template, the new one grown as the old ones shrink.
+//! The Deployment controller: keeps a ReplicaSet for each pod template, and scales the new one up and the old ones down.
 //!
-//! In: the Deployment, its ReplicaSets, their pods. Out: ReplicaSets created, scaled and deleted, and the status.
-//! The arithmetic is in [`rolling`], the conditions in [`status`], the deeds in [`rollout`]; [`rollback`] undoes a
-//! rollout that failed, for those who ask for it.
+//! Reads the Deployment, its ReplicaSets and their pods; creates, scales and deletes ReplicaSets and writes the status.
+//! [`rolling`] computes replica counts, [`status`] the conditions, and [`rollout`] makes the API calls. [`rollback`] undoes a
+//! failed rollout if the Deployment opts in.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>
 
 pub mod rollback;
@@ -43,9 +43,9 @@ pub const HASH: &str = "pod-template-hash";
 /// Begins to look after Deployments.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("deployment");
-    run::tell_own(&context.deployments, &queue);
+    run::enqueue_changed(&context.deployments, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.replica_sets, &queue, "Deployment", move |set| {
+    run::enqueue_owner(&context.replica_sets, &queue, "Deployment", move |set| {
         let deployments = adopting.deployments.in_namespace(&set.namespace);
         deployments.iter().filter(|one| one.selects(&set.labels)).map(|one| one.metadata.key()).collect()
     });
@@ -79,12 +79,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let owner = Owner { key: DEPLOYMENTS, meta: &deployment.metadata };
     if deployment.spec.selector.as_ref().is_none_or(Selector::is_empty) {
         let message = "This deployment is selecting all pods. A non-empty selector is required.";
-        owner.tell(&context, EventType::Warning, "SelectingAll", message);
+        owner.record_event(&context, EventType::Warning, "SelectingAll", message);
         return Ok(None);
     }
     let near = indexers::near(&context.replica_sets, &deployment.metadata);
     let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| deployment.selects(&set.metadata.labels));
-    let mut sets = pod_control::enact(&context, owner, REPLICA_SETS, claim, &[]).await?;
+    let mut sets = pod_control::adopt_and_release(&context, owner, REPLICA_SETS, claim, &[]).await?;
     sets.sort_by_key(|set| (set.metadata.creation_timestamp, set.metadata.name.clone()));
     // The oldest of those with the same template is the one.
     let new = sets.iter().position(|set| template::same(&set.spec.template, &deployment.spec.template));
@@ -147,7 +147,7 @@ mod tests {
             let deployment = rolled_back(&json!({"replicas": replicas})).swap_remove(0);
             let hash = template::hash(&deployment["spec"]["template"], 0);
             let words = format!("Scaled up replica set web-{hash} from 0 to {replicas}");
-            assert_eq!(testing::are_told(&[start], [deployment], &words).await, is_told, "{words}");
+            assert_eq!(testing::records_event(&[start], [deployment], &words).await, is_told, "{words}");
         }
     }
 
@@ -176,7 +176,7 @@ mod tests {
         deployment["metadata"]["name"] = json!("a".repeat(253));
         let hash = template::hash(&deployment["spec"]["template"], 0);
         let words = format!("Scaled up replica set {}-{hash} from 0 to 1", "a".repeat(242));
-        assert!(testing::are_told(&[start], [deployment], &words).await);
+        assert!(testing::records_event(&[start], [deployment], &words).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -186,7 +186,7 @@ mod tests {
             objects.remove(1);
             objects[1]["status"] = json!({"replicas": counted});
             let (time, path) = (std::time::Duration::from_secs(3), "/apis/apps/v1/namespaces/n/replicasets");
-            assert_eq!(testing::asked_within(&[start], objects, [], time, path).await, made, "{counted}");
+            assert_eq!(testing::requests_within(&[start], objects, [], time, path).await, made, "{counted}");
         }
     }
 }

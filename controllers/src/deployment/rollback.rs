@@ -1,16 +1,16 @@
-//! Automatic rollback, for a Deployment that enables it by annotation. This file has the decisions and is pure.
+//! Automatic rollback, for a Deployment that enables it by annotation. This file makes the decisions and does no I/O.
 //!
-//! The current revision is on probation until it has stayed healthy for the stabilization time; then it is good. One that fails on
-//! probation is replaced by the newest good revision or, if there is none, by the newest that was fully available and
+//! The current revision is on probation until it has stayed healthy for the stabilization time; then it is good. A revision that
+//! fails on probation is replaced by the newest good revision or, if there is none, by the newest that was fully available and
 //! has not crashed since.
 //!
 //! Invariants: a good revision is never rolled back. A failed one is never a target and is not rolled back a second time, so the
 //! controller cannot flap, alone or against a tool that applies the template again. All state is in the API objects.
 
-mod act;
 mod health;
 mod marks;
 mod settings;
+mod sync;
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use jiff::Timestamp;
 
 use self::health::{Attempts, Failure};
 pub use self::{
-    act::{reconcile, register},
     marks::next_mark,
     settings::Settings,
+    sync::{reconcile, register},
 };
 use super::revision;
 use crate::model::{Pod, Workload};

@@ -1,7 +1,7 @@
-//! The arithmetic of a rolling update. Pure.
+//! Replica counts for a rolling update. No I/O.
 //!
-//! Invariant: never more pods than replicas plus surge, never fewer available ones than replicas less
-//! `maxUnavailable` by what is decided here.
+//! Invariant: no decision raises the number of pods above `replicas + maxSurge` or lowers the number of available pods below
+//! `replicas - maxUnavailable`.
 
 use crate::model::{WorkloadSpec, part};
 

@@ -1,4 +1,4 @@
-//! Carrying out a rollout: ReplicaSets made, found again, scaled and forgotten, and the status written.
+//! Performs a rollout: creates, reuses, scales and prunes ReplicaSets, and writes the Deployment's status.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,12 +13,12 @@ use super::{
     status, template,
 };
 use crate::{
+    conditional_write::write_status,
     deployment::Context,
     indexers,
     model::Workload,
     pod_control::Owner,
     run::{gone, seen},
-    written::write_status,
 };
 
 /// Longest list of earlier revisions that a ReplicaSet carries.
@@ -142,7 +142,7 @@ impl Rollout<'_> {
     /// Brings a ReplicaSet that is there up to date with the Deployment.
     async fn renew(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
         let own = &new.metadata.annotations;
-        let mut annotations = template::handed_on(&self.deployment.metadata);
+        let mut annotations = template::inherited_annotations(&self.deployment.metadata);
         let number = revision(new);
         if number < next {
             annotations.insert(REVISION.to_owned(), next.to_string());
@@ -177,7 +177,7 @@ impl Rollout<'_> {
             Ok(created) => {
                 self.new = Some(Arc::new(created));
                 if replicas > 0 {
-                    self.tell(format!("Scaled up replica set {name} from 0 to {replicas}"));
+                    self.record_event(format!("Scaled up replica set {name} from 0 to {replicas}"));
                 }
                 seen(|| self.context.replica_sets.get(&meta.namespace, &name).is_some()).await;
                 self.note_revision(next).await
@@ -196,7 +196,7 @@ impl Rollout<'_> {
             Err(error) => {
                 if !error.is_namespace_terminating() {
                     let words = format!("Failed to create new replica set {name:?}: {error}");
-                    self.owner().tell(self.context, EventType::Warning, status::REFUSED, words.as_str());
+                    self.owner().record_event(self.context, EventType::Warning, status::REFUSED, words.as_str());
                     if let Some(want) = status::refused(self.deployment, &name, words, Timestamp::now()) {
                         write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want).await?;
                     }
@@ -223,13 +223,13 @@ impl Rollout<'_> {
         patch_set(self.context, set, patch).await?;
         if replicas != before {
             let direction = if replicas > before { "up" } else { "down" };
-            self.tell(format!("Scaled {direction} replica set {} from {before} to {replicas}", set.metadata.name));
+            self.record_event(format!("Scaled {direction} replica set {} from {before} to {replicas}", set.metadata.name));
         }
         Ok(())
     }
 
-    fn tell(&self, message: String) {
-        self.owner().tell(self.context, EventType::Normal, "ScalingReplicaSet", message);
+    fn record_event(&self, message: String) {
+        self.owner().record_event(self.context, EventType::Normal, "ScalingReplicaSet", message);
     }
 
     /// Writes the status where it differs; says when it may change by time alone.
@@ -244,7 +244,9 @@ impl Rollout<'_> {
     pub async fn record_health(&mut self) -> Result<(), Error> {
         let (settings, errors) = rollback::Settings::parse(&self.deployment.metadata);
         if self.deployment.count("observedGeneration") != self.deployment.metadata.generation {
-            errors.into_iter().for_each(|error| self.owner().tell(self.context, EventType::Warning, "InvalidAnnotation", error));
+            errors
+                .into_iter()
+                .for_each(|error| self.owner().record_event(self.context, EventType::Warning, "InvalidAnnotation", error));
         }
         let Some(settings) = settings else { return Ok(()) };
         for set in self.old.iter_mut().chain(&mut self.new) {

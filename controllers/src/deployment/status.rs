@@ -1,4 +1,4 @@
-//! The status of a Deployment, which `kubectl rollout status` reads. Pure.
+//! Computes the status of a Deployment, which `kubectl rollout status` reads. No I/O.
 
 use std::time::Duration;
 
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(status["conditions"][1]["message"], "ReplicaSet \"web-x\" has successfully progressed.");
         assert_eq!(status["observedGeneration"], 2);
         let (again, _) = build(&deployment(status.clone()), Some(&new), &[&new], BOUNDS, at(99));
-        assert!(!crate::written::differs(&status, &again), "nothing changes by itself");
+        assert!(!crate::conditional_write::differs(&status, &again), "nothing changes by itself");
     }
 
     #[test]

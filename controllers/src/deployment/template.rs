@@ -1,4 +1,4 @@
-//! Templates: when two are the same, what they are called by, and the ReplicaSet of one. Pure.
+//! Compares and hashes pod templates, and builds the ReplicaSet for one. No I/O.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -50,7 +50,7 @@ pub fn name(deployment: &str, hash: &str) -> String {
 }
 
 /// Annotations of a Deployment that its ReplicaSets have too: not those that say how far either of them is.
-pub fn handed_on(meta: &Meta) -> Labels {
+pub fn inherited_annotations(meta: &Meta) -> Labels {
     let mut annotations = meta.annotations.clone();
     annotations.retain(|key, _| !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("kontiki.io/"));
     annotations
@@ -63,7 +63,7 @@ pub fn replica_set(deployment: &Workload, hash: &str, replicas: i64, revision: i
     template["metadata"]["labels"][HASH] = json!(hash);
     let mut selector = deployment.spec.selector.clone().unwrap_or_default();
     selector.match_labels.insert(HASH.to_owned(), hash.to_owned());
-    let mut annotations = handed_on(meta);
+    let mut annotations = inherited_annotations(meta);
     annotations.insert(REVISION.to_owned(), revision.to_string());
     annotations.insert(DESIRED.to_owned(), bounds.replicas.to_string());
     annotations.insert(MAXIMUM.to_owned(), (bounds.replicas + bounds.surge).to_string());

@@ -1,4 +1,4 @@
-//! How many pods a budget lets go, and the status that says so. Pure.
+//! Computes how many disruptions a PodDisruptionBudget allows, and its status. No I/O.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

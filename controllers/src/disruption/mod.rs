@@ -1,6 +1,6 @@
-//! PodDisruptionBudgets: how many of an application's pods may be taken away now.
+//! The disruption controller: computes how many of a PodDisruptionBudget's pods may be evicted.
 //!
-//! In: budgets, their pods, the workloads of these. Out: the budgets' status, from which evictions are granted.
+//! Reads budgets, their pods and the pods' workloads; writes the budget's status, which the Eviction API checks.
 //! <https://kubernetes.io/docs/tasks/run-application/configure-pdb/>
 
 mod allowance;
@@ -23,11 +23,11 @@ use self::{
     workloads::{other_sizes, size},
 };
 use crate::{
+    conditional_write::write_status,
     context::context,
     model::{Condition, Meta, Pod, Selector, conditions, objects},
     pod_control::reference,
     run::{self, Reconciled},
-    written::write_status,
 };
 
 context!(Context reads budgets, deployments, replica_sets, replication_controllers, stateful_sets, pods);
@@ -71,7 +71,7 @@ impl BudgetSpec {
 /// Begins to look after budgets.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("disruption");
-    run::tell_own(&context.budgets, &queue);
+    run::enqueue_changed(&context.budgets, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.pods.on_change(move |change| {
         let told = |pod: &Pod| {

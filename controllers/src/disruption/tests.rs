@@ -1,4 +1,4 @@
-//! What budgets allow, and what they tell.
+//! Tests of the disruptions that budgets allow, and of their events and conditions.
 #![allow(clippy::unwrap_used)]
 
 use super::{allowance::Wanted, *};
@@ -90,7 +90,7 @@ async fn who_counts_pods_that_nobody_manages_is_warned() {
         let metadata = json!({"name": "b", "namespace": "n"});
         let spec = json!({field: 1, "selector": selector});
         let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
-        assert_eq!(testing::are_told(&[start], [budget, pod.clone()], &words).await, is_warned, "{field}");
+        assert_eq!(testing::records_event(&[start], [budget, pod.clone()], &words).await, is_warned, "{field}");
     }
 }
 
@@ -147,5 +147,5 @@ async fn the_name_of_an_owner_does_not_lead_the_controller_to_another_path() {
     let (metadata, spec) = (json!({"name": "b", "namespace": "n"}), json!({"maxUnavailable": 1, "selector": {}}));
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
     let path = "/api/v1/namespaces/n/services/s/proxy/admin";
-    assert_eq!(testing::asked_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await, 0);
+    assert_eq!(testing::requests_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await, 0);
 }

@@ -1,4 +1,4 @@
-//! How many replicas the workloads of a budget's pods are to have.
+//! Finds the desired replica counts of the workloads that own a budget's pods.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{
 pub type Size = Result<Option<(String, i64)>, String>;
 
 /// Whether the workloads of an owner's kind are followed.
-fn is_followed(owner: &OwnerReference) -> bool {
+fn has_informer(owner: &OwnerReference) -> bool {
     matches!(
         (owner.api_version.as_str(), owner.kind.as_str()),
         ("apps/v1", "ReplicaSet" | "StatefulSet") | ("v1", "ReplicationController")
@@ -24,7 +24,7 @@ fn is_followed(owner: &OwnerReference) -> bool {
 pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Size> {
     let owners = pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
     let others: BTreeMap<_, _> =
-        owners.filter(|(_, owner)| !is_followed(owner)).map(|(namespace, owner)| (&owner.uid, (namespace, owner))).collect();
+        owners.filter(|(_, owner)| !has_informer(owner)).map(|(namespace, owner)| (&owner.uid, (namespace, owner))).collect();
     let mut sizes = BTreeMap::new();
     for (uid, (namespace, owner)) in others {
         let found = async {
@@ -51,8 +51,8 @@ pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<Strin
 /// The size of a pod's workload; `others` are those that had to be asked for.
 pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Size {
     let Some(owner) = pod.metadata.controller() else { return Ok(None) };
-    let found = if is_followed(owner) {
-        followed_size(context, &pod.metadata.namespace, owner)
+    let found = if has_informer(owner) {
+        cached_size(context, &pod.metadata.namespace, owner)
     } else {
         // After one that failed none was asked for.
         others.get(&owner.uid).or_else(|| others.values().find(|size| size.is_err())).cloned().unwrap_or(Ok(None))?
@@ -62,7 +62,7 @@ pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Si
 }
 
 /// UID and replicas of a workload that is followed; `None` where it is gone, whether or not another has its name.
-fn followed_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
+fn cached_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
     let own = |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
     match owner.kind.as_str() {
         "ReplicaSet" => {

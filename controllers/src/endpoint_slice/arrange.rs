@@ -1,6 +1,6 @@
-//! Which slices come, change and go so that they hold given endpoints. Pure.
+//! Decides which EndpointSlices to create, update and delete so that they hold the desired endpoints. No I/O.
 //!
-//! Invariant: an endpoint that stays stays in its slice, so that a change of one pod writes one slice.
+//! Invariant: an existing endpoint never moves to another slice, so a change to one pod writes one slice.
 
 use std::{collections::BTreeMap, sync::Arc};
 

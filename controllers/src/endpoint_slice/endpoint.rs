@@ -1,4 +1,4 @@
-//! What a pod is to a Service: an endpoint with addresses, ports, conditions and hints. Pure.
+//! Converts a pod to an endpoint of a Service, with addresses, ports, conditions and hints. No I/O.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
     if !pod.spec.hostname.is_empty() && pod.spec.subdomain == service.metadata.name {
         endpoint["hostname"] = json!(pod.spec.hostname);
     }
-    let distribution = if topology::is_asked(&service.metadata) { "" } else { service.spec.traffic_distribution.as_str() };
+    let distribution = if topology::is_enabled(&service.metadata) { "" } else { service.spec.traffic_distribution.as_str() };
     let zones = zone.filter(|_| ready && ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&distribution));
     if let Some(zone) = zones {
         endpoint["hints"]["forZones"] = json!([{ "name": zone }]);

@@ -1,4 +1,4 @@
-//! What is counted of EndpointSlices, under kube-controller-manager's names.
+//! Metrics of the EndpointSlice controller, under kube-controller-manager's names.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -28,13 +28,13 @@ static SERVICES: LazyLock<Mutex<HashMap<ObjectKey, [usize; 3]>>> = LazyLock::new
 /// Makes them part of a process's `/metrics`.
 pub fn register(registry: &mut Registry) {
     let registry = registry.sub_registry_with_prefix("endpoint_slice_controller");
-    registry.register("endpoints_added_per_sync", "Endpoints that a look at a Service adds", ADDED.clone());
-    registry.register("endpoints_removed_per_sync", "Endpoints that a look at a Service removes", REMOVED.clone());
+    registry.register("endpoints_added_per_sync", "Number of endpoints added per Service sync", ADDED.clone());
+    registry.register("endpoints_removed_per_sync", "Number of endpoints removed per Service sync", REMOVED.clone());
     registry.register("changes", "EndpointSlices created, updated and deleted", CHANGES.clone());
-    registry.register("syncs", "Looks at Services by what came of them", SYNCS.clone());
-    registry.register("endpoints_desired", "Endpoints of all Services", ENDPOINTS.clone());
-    registry.register("num_endpoint_slices", "EndpointSlices of all Services", SLICES.clone());
-    registry.register("desired_endpoint_slices", "As many as would do if all were full", SLICES_DESIRED.clone());
+    registry.register("syncs", "Number of Service syncs by result", SYNCS.clone());
+    registry.register("endpoints_desired", "Number of desired endpoints across all Services", ENDPOINTS.clone());
+    registry.register("num_endpoint_slices", "Number of EndpointSlices across all Services", SLICES.clone());
+    registry.register("desired_endpoint_slices", "Number of EndpointSlices needed if all were full", SLICES_DESIRED.clone());
 }
 
 /// Slices that would do for these endpoints; a Service without any has an empty one.

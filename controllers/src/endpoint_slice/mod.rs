@@ -1,7 +1,7 @@
-//! EndpointSlices: where the pods of a Service are.
+//! The EndpointSlice controller: publishes the addresses of each Service's pods.
 //!
-//! In: Services, their pods, the pods' nodes. Out: slices. What an endpoint says is in [`endpoint`], how endpoints are
-//! spread over slices in [`arrange`], which also serves those who mirror ([`crate::endpoint_slice_mirroring`]).
+//! Reads Services, their pods and the pods' nodes; writes EndpointSlices. [`endpoint`] builds the endpoints and [`arrange`]
+//! distributes them over slices, also for [`crate::endpoint_slice_mirroring`].
 //! <https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/>
 
 pub mod arrange;
@@ -27,7 +27,7 @@ use crate::{
     node_lifecycle::Node,
     pod_control::{Owner, reference},
     run::{self, Reconciled, gone, seen},
-    shared::Shared,
+    shared_informer::SharedInformer,
 };
 
 context!(Context reads endpoint_slices, services, nodes, pods);
@@ -119,9 +119,9 @@ objects!(Service, Slice);
 /// Begins to write slices.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
-    run::tell_own(&context.services, &queue);
-    tell_services(&context.services, &context.pods, &queue);
-    tell_those_near(context, &queue);
+    run::enqueue_changed(&context.services, &queue);
+    enqueue_services_of_pods(&context.services, &context.pods, &queue);
+    enqueue_topology_aware(context, &queue);
     let add = Arc::clone(&queue);
     context.endpoint_slices.on_version(move |slice| {
         let meta = &slice.metadata;
@@ -137,7 +137,11 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// Queues the Services of each pod of which something changes that they are told.
-pub fn tell_services(services: &Arc<Shared<Service>>, pods: &Shared<Pod>, queue: &Arc<WorkQueue<ObjectKey>>) {
+pub fn enqueue_services_of_pods(
+    services: &Arc<SharedInformer<Service>>,
+    pods: &SharedInformer<Pod>,
+    queue: &Arc<WorkQueue<ObjectKey>>,
+) {
     let (all, add) = (Arc::clone(services), Arc::clone(queue));
     pods.on_change(move |change| {
         let told = |pod: &Pod| {
@@ -163,7 +167,7 @@ pub fn tell_services(services: &Arc<Shared<Service>>, pods: &Shared<Pod>, queue:
 }
 
 /// Queues the Services whose endpoints serve zones by their processors, where a zone gets more or fewer.
-fn tell_those_near(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
+fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
     let (all, add) = (Arc::clone(context), Arc::clone(queue));
     context.nodes.on_change(move |change| {
         let part = |node: &Option<Arc<Node>>| node.as_deref().and_then(topology::part).map(|(zone, own)| (zone.to_owned(), own));
@@ -171,7 +175,7 @@ fn tell_those_near(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
             let services = all.services.list();
             services
                 .iter()
-                .filter(|service| topology::is_asked(&service.metadata))
+                .filter(|service| topology::is_enabled(&service.metadata))
                 .for_each(|service| add.add(service.metadata.key()));
         }
     });
@@ -214,8 +218,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
     let existing = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
     let (existing, others) = of_owner(existing, &service.metadata);
-    if topology::is_asked(&service.metadata) {
-        keep_near(&context, &service, &mut groups, &existing);
+    if topology::is_enabled(&service.metadata) {
+        apply_topology_hints(&context, &service, &mut groups, &existing);
     }
     let least = metrics::least(&groups);
     let mut arrangement = arrange::arrange(&existing, groups);
@@ -251,7 +255,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 }
 
 /// Hints endpoints by their zones' processors, and tells whoever looks at the Service whether that began or why not.
-fn keep_near(context: &Context, service: &Service, groups: &mut [Group], existing: &[Arc<Slice>]) {
+fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Group], existing: &[Arc<Slice>]) {
     let shares = topology::shares(&context.nodes.list());
     let tell = |type_, reason, words: String| {
         context.recorder.by("endpoint-slice-controller").event(&reference(&service.metadata, SERVICES), type_, reason, words);
@@ -301,7 +305,7 @@ fn replacing(have: &Labels, want: &Labels) -> Value {
 /// Writes what differs.
 pub async fn write(
     context: &BaseContext,
-    cache: &Shared<Slice>,
+    cache: &SharedInformer<Slice>,
     frame: &Frame<'_>,
     arrangement: Arrangement,
 ) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! Endpoints of Services as tables.
+//! Table tests of Service endpoints, and tests of the controller against the fake API server.
 #![allow(clippy::unwrap_used)]
 
 use super::{endpoint::wanted, *};
@@ -120,7 +120,7 @@ async fn a_service_that_a_finalizer_holds_loses_pods_that_are_gone_and_gets_no_n
     let metadata = json!({"name": "web", "namespace": "n", "uid": "web", "deletionTimestamp": "2026-01-01T00:00:00Z"});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
     let (time, path) = (std::time::Duration::from_secs(3), "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices");
-    assert_eq!(testing::asked_within(&[start], [service.clone()], [], time, path).await, 0);
+    assert_eq!(testing::requests_within(&[start], [service.clone()], [], time, path).await, 0);
     let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "web-1", "namespace": "n", "labels": labels, "ownerReferences": [{"uid": "web"}]},

@@ -1,6 +1,7 @@
-//! Which zone each endpoint serves where a Service wants traffic to stay near as far as that overloads nobody. Pure.
+//! Topology aware routing: assigns zone hints that keep traffic in its zone unless that would overload an endpoint. No I/O.
 //!
-//! A zone gets endpoints as it has processors. What was hinted stays while it is good enough: a pod more writes one slice.
+//! Each zone gets endpoints in proportion to its CPUs. Existing hints stay while they are acceptable, so adding a pod writes
+//! one slice.
 //! <https://kubernetes.io/docs/concepts/services-networking/topology-aware-routing/>
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -28,7 +29,7 @@ pub type Shares = BTreeMap<String, f64>;
 type Counts<'a> = BTreeMap<&'a str, f64>;
 
 /// Whether a Service asks for it.
-pub fn is_asked(service: &Meta) -> bool {
+pub fn is_enabled(service: &Meta) -> bool {
     let mode = MODES.iter().find_map(|name| service.annotations.get(*name));
     mode.is_some_and(|mode| ["Auto", "auto"].contains(&mode.as_str()))
 }

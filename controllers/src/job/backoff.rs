@@ -1,4 +1,4 @@
-//! How long a Job waits after failures. Pure.
+//! Computes a Job's backoff after pod failures. No I/O.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{
     Job,
-    policy::{Verdict, judge},
+    policy::{Verdict, evaluate},
 };
 use crate::model::Pod;
 
@@ -63,7 +63,7 @@ pub fn all_index_failures(pod: &Pod) -> i64 {
 /// Failures of an index after a failed pod, for the next one to carry.
 pub fn inherited(job: &Job, pod: &Pod) -> (i64, i64) {
     let (counted, ignored) = index_failures(pod);
-    match judge(job.spec.pod_failure_policy.as_ref(), pod) {
+    match evaluate(job.spec.pod_failure_policy.as_ref(), pod) {
         Verdict::Ignore => (counted, ignored + 1),
         _ => (counted + 1, ignored),
     }

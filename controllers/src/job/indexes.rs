@@ -1,4 +1,4 @@
-//! Sets of completion indexes, as a Job's status spells them: `1,3-5,7`. Pure.
+//! Sets of completion indexes in the format of a Job's status: `1,3-5,7`. No I/O.
 
 use std::{collections::BTreeMap, fmt};
 

@@ -1,18 +1,18 @@
-//! Jobs: pods that run to completion, each of which counts once.
+//! The Job controller: runs pods to completion and counts each of them exactly once.
 //!
-//! In: the Job and the pods near it. Out: pods created and deleted, finalizers taken off, and the status. What comes
-//! and goes is decided in [`plan`], policies are in [`policy`], waits in [`backoff`], deeds in [`act`].
+//! Reads the Job and its own and orphaned pods; creates and deletes pods, removes their finalizers and writes the status.
+//! [`plan`] makes the decisions, with [`policy`] and [`backoff`]; [`sync`] makes the API calls.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/job/>
 
-mod act;
 pub mod backoff;
 pub mod indexes;
-mod memory;
 pub mod plan;
 pub mod policy;
 #[cfg(test)]
 mod stale_tests;
+mod state;
 mod status;
+mod sync;
 #[cfg(test)]
 mod tests;
 
@@ -177,10 +177,10 @@ impl Job {
 
 /// Begins to look after Jobs.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    act::start(context, cancel)
+    sync::start(context, cancel)
 }
 
 /// Begins to take finalizers off pods whose Jobs are gone or have ended.
 pub fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    act::start_orphans(context, cancel)
+    sync::start_orphans(context, cancel)
 }

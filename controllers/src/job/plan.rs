@@ -1,7 +1,7 @@
-//! What a Job's pods amount to, and which of them come and go. Pure.
+//! Counts a Job's pods and decides which to create and delete. No I/O.
 //!
-//! Invariant: a pod counts once. Its UID is in `uncountedTerminatedPods` before its finalizer goes, and becomes a
-//! number only after that ([`settle`]).
+//! Invariant: a pod is counted once. Its UID is in `uncountedTerminatedPods` before its finalizer is removed, and moves to a
+//! counter only after that ([`settle`]).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,12 +11,12 @@ use super::{
     Job, JobStatus, TRACKING,
     backoff::{self, Failures},
     indexes::Indexes,
-    policy::{Verdict, judge, success},
+    policy::{Verdict, evaluate, success},
     status::{put, settle, turn},
 };
 use crate::{
     model::{Condition, Pod, second},
-    pod_control::{BURST_MAX, by_dispensability},
+    pod_control::{BURST_MAX, sort_for_deletion},
     run::sooner,
 };
 
@@ -47,7 +47,7 @@ impl End {
 
 /// A pod to create: its index, where it has one, and how often pods of that index failed: counted, and ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seat {
+pub struct NewPod {
     /// Completion index.
     pub index: Option<i64>,
     /// Failures that count, and those that do not, where each index has its own limit.
@@ -58,7 +58,7 @@ pub struct Seat {
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// Pods to create.
-    pub create: Vec<Seat>,
+    pub create: Vec<NewPod>,
     /// Pods to delete; they count when their finalizers go.
     pub delete: Vec<Arc<Pod>>,
     /// Pods to delete that do not count: their finalizers go first.
@@ -95,7 +95,7 @@ fn has_failed(job: &Job, pod: &Pod) -> bool {
 }
 
 /// What is known while deciding.
-struct Look<'a> {
+struct Observed<'a> {
     job: &'a Job,
     pods: &'a [Arc<Pod>],
     active: Vec<Arc<Pod>>,
@@ -130,10 +130,10 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
         .filter(|pod| !uncounted.failed.contains(&pod.metadata.uid))
         .collect();
     let policy = job.spec.pod_failure_policy.as_ref();
-    let counted = new_failed.iter().filter(|pod| judge(policy, pod) != Verdict::Ignore).count();
+    let counted = new_failed.iter().filter(|pod| evaluate(policy, pod) != Verdict::Ignore).count();
     let len = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let active: Vec<_> = pods.iter().filter(|pod| pod.is_active()).cloned().collect();
-    let mut look = Look {
+    let mut observed = Observed {
         job,
         pods,
         terminating: len(pods.iter().filter(|pod| pod.metadata.is_deleted() && !pod.has_ended()).count()),
@@ -149,35 +149,35 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
         status.start_time = Some(second(now));
     }
     plan.failures = failures.after(&new_done, &new_failed);
-    plan.end = failure(&look, &status, &mut plan.again);
+    plan.end = failure(&observed, &status, &mut plan.again);
     let before = Indexes::parse(&status.completed_indexes, completions);
     if job.spec.is_indexed() {
-        look.done = before.clone();
+        observed.done = before.clone();
         let fresh = new_done.iter().filter_map(|pod| index(pod));
-        fresh.for_each(|index| look.done.insert(index));
-        look.succeeded = look.done.len();
+        fresh.for_each(|index| observed.done.insert(index));
+        observed.succeeded = observed.done.len();
         if job.spec.backoff_limit_per_index.is_some() {
-            by_index(&mut look, &status, &mut plan.end);
+            by_index(&mut observed, &status, &mut plan.end);
         }
         if plan.end.is_none()
-            && let Some(rule) = success(job, completions, &look.done)
+            && let Some(rule) = success(job, completions, &observed.done)
         {
             plan.end =
                 Some(End { success: true, reason: "SuccessPolicy".into(), message: format!("Matched rules at index {rule}") });
         }
     }
-    let mut left = look.active.clone();
+    let mut left = observed.active.clone();
     if plan.end.is_some() {
         plan.delete = std::mem::take(&mut left);
-        look.terminating += len(plan.delete.len());
+        observed.terminating += len(plan.delete.len());
     } else if !job.metadata.is_deleted() {
-        manage(&look, &mut plan);
+        manage(&observed, &mut plan);
         left.retain(|pod| !plan.remove.iter().any(|gone| gone.metadata.uid == pod.metadata.uid));
-        look.terminating += len(plan.remove.len());
+        observed.terminating += len(plan.remove.len());
         let idle = left.is_empty() && plan.create.is_empty();
         let complete = match job.spec.completions {
-            None => look.succeeded > 0 && idle,
-            Some(completions) => look.succeeded >= completions && idle,
+            None => observed.succeeded > 0 && idle,
+            Some(completions) => observed.succeeded >= completions && idle,
         };
         if complete {
             let message = "Reached expected number of succeeded pods".to_owned();
@@ -188,8 +188,8 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     }
     status.active = len(left.len() + plan.create.len());
     status.ready = Some(len(left.iter().filter(|pod| pod.is_ready()).count()));
-    status.terminating = Some(look.terminating);
-    (plan.release, plan.more) = track(&look, &plan, &mut status, &before);
+    status.terminating = Some(observed.terminating);
+    (plan.release, plan.more) = track(&observed, &plan, &mut status, &before);
     if let Some(end) = &plan.end {
         let (interim, _) = end.conditions();
         if !Condition::is_true(&status.conditions, interim) {
@@ -201,8 +201,8 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
 }
 
 /// Why the Job has failed as a whole, or how it had begun to end.
-fn failure(look: &Look<'_>, status: &JobStatus, again: &mut Option<Duration>) -> Option<End> {
-    let job = look.job;
+fn failure(observed: &Observed<'_>, status: &JobStatus, again: &mut Option<Duration>) -> Option<End> {
+    let job = observed.job;
     for (kind, success) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
         let found = status.conditions.iter().find(|condition| condition.r#type == kind && condition.status == "True");
         if let Some(found) = found {
@@ -210,19 +210,19 @@ fn failure(look: &Look<'_>, status: &JobStatus, again: &mut Option<Duration>) ->
         }
     }
     let policy = job.spec.pod_failure_policy.as_ref();
-    let failed = look.pods.iter().filter(|pod| has_failed(job, pod));
-    let mut words = failed.filter_map(|pod| match judge(policy, pod) {
+    let failed = observed.pods.iter().filter(|pod| has_failed(job, pod));
+    let mut words = failed.filter_map(|pod| match evaluate(policy, pod) {
         Verdict::FailJob(words) => Some(words),
         _ => None,
     });
     if let Some(words) = policy.and_then(|_| words.next()) {
         return End::failure("PodFailurePolicy", &words);
     }
-    if look.failed > job.spec.backoff_limit || restarted_too_often(job, look.pods) {
+    if observed.failed > job.spec.backoff_limit || restarted_too_often(job, observed.pods) {
         return End::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit");
     }
     if let (Some(seconds), Some(since), false) = (job.spec.active_deadline_seconds, status.start_time, job.spec.suspend) {
-        let left = SignedDuration::from_secs(seconds).saturating_sub(look.now.duration_since(since));
+        let left = SignedDuration::from_secs(seconds).saturating_sub(observed.now.duration_since(since));
         if !left.is_positive() {
             return End::failure("DeadlineExceeded", "Job was active longer than specified deadline");
         }
@@ -242,35 +242,35 @@ fn restarted_too_often(job: &Job, pods: &[Arc<Pod>]) -> bool {
 }
 
 /// Indexes that have failed for good, and those whose next pod inherits the count of failures.
-fn by_index(look: &mut Look<'_>, status: &JobStatus, end: &mut Option<End>) {
-    let job = look.job;
+fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<End>) {
+    let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
     let limit = job.spec.backoff_limit_per_index.unwrap_or(0);
     let policy = job.spec.pod_failure_policy.as_ref();
     let mut given_up = Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions);
     let failed = || {
-        let tracked = look.pods.iter().filter(|pod| is_tracked(pod) && has_failed(job, pod));
+        let tracked = observed.pods.iter().filter(|pod| is_tracked(pod) && has_failed(job, pod));
         tracked.filter_map(|pod| Some((index(pod).filter(|index| *index < completions)?, pod)))
     };
     for (index, pod) in failed() {
-        let verdict = judge(policy, pod);
+        let verdict = evaluate(policy, pod);
         let exceeds = backoff::index_failures(pod).0 >= limit && verdict != Verdict::Ignore;
-        if !look.done.has(index) && (exceeds || verdict == Verdict::FailIndex) {
+        if !observed.done.has(index) && (exceeds || verdict == Verdict::FailIndex) {
             given_up.insert(index);
         }
     }
     if end.is_none() {
-        let all = given_up.len() + look.done.len() >= completions;
+        let all = given_up.len() + observed.done.len() >= completions;
         if job.spec.max_failed_indexes.is_some_and(|most| given_up.len() > most) {
             *end = End::failure("MaxFailedIndexesExceeded", "Job has exceeded the specified maximal number of failed indexes");
         } else if !given_up.is_empty() && all {
             *end = End::failure("FailedIndexes", "Job has failed indexes");
         }
     }
-    let active: Vec<_> = look.active.iter().filter_map(|pod| index(pod)).collect();
+    let active: Vec<_> = observed.active.iter().filter_map(|pod| index(pod)).collect();
     let mut predecessors: BTreeMap<i64, Arc<Pod>> = BTreeMap::new();
     for (index, pod) in failed() {
-        if look.done.has(index) || given_up.has(index) || active.contains(&index) {
+        if observed.done.has(index) || given_up.has(index) || active.contains(&index) {
             continue;
         }
         let rank = |pod: &Pod| (backoff::all_index_failures(pod), pod.finished_at());
@@ -278,62 +278,62 @@ fn by_index(look: &mut Look<'_>, status: &JobStatus, end: &mut Option<End>) {
             predecessors.insert(index, Arc::clone(pod));
         }
     }
-    look.given_up = Some(given_up);
-    look.predecessors = predecessors;
+    observed.given_up = Some(given_up);
+    observed.predecessors = predecessors;
 }
 
 /// Keeps as many pods running as the Job wants now.
-fn manage(look: &Look<'_>, plan: &mut Plan) {
-    let job = look.job;
+fn manage(observed: &Observed<'_>, plan: &mut Plan) {
+    let job = observed.job;
     if job.spec.suspend {
-        plan.remove = look.active.clone();
+        plan.remove = observed.active.clone();
         return;
     }
-    let active = i64::try_from(look.active.len()).unwrap_or(i64::MAX);
+    let active = i64::try_from(observed.active.len()).unwrap_or(i64::MAX);
     let wanted = match job.spec.completions {
-        None if look.succeeded > 0 => active,
+        None if observed.succeeded > 0 => active,
         None => job.spec.parallelism,
-        Some(completions) => (completions - look.succeeded).clamp(0, job.spec.parallelism.max(0)),
+        Some(completions) => (completions - observed.succeeded).clamp(0, job.spec.parallelism.max(0)),
     };
-    plan.remove = superfluous(look, usize::try_from(active - wanted).unwrap_or(0));
+    plan.remove = superfluous(observed, usize::try_from(active - wanted).unwrap_or(0));
     plan.remove.truncate(BURST_MAX);
     if !plan.remove.is_empty() {
         return;
     }
-    let leaving = if job.spec.replaces_only_failed() { look.terminating } else { 0 };
+    let leaving = if job.spec.replaces_only_failed() { observed.terminating } else { 0 };
     let missing = usize::try_from(wanted - leaving - active).unwrap_or(0).min(BURST_MAX);
     if missing == 0 {
         return;
     }
     let per_index = job.spec.backoff_limit_per_index.is_some();
-    if !per_index && let Some(wait) = plan.failures.wait(look.now) {
+    if !per_index && let Some(wait) = plan.failures.wait(observed.now) {
         plan.again = sooner(plan.again, Some(wait));
         return;
     }
     if !job.spec.is_indexed() {
-        plan.create = vec![Seat::default(); missing];
+        plan.create = vec![NewPod::default(); missing];
         return;
     }
-    for index in vacant(look).take(missing) {
-        let before = look.predecessors.get(&index);
-        if let Some(wait) = before.filter(|_| per_index).and_then(|pod| backoff::index_wait(pod, look.now)) {
+    for index in vacant(observed).take(missing) {
+        let before = observed.predecessors.get(&index);
+        if let Some(wait) = before.filter(|_| per_index).and_then(|pod| backoff::index_wait(pod, observed.now)) {
             plan.again = sooner(plan.again, Some(wait));
             continue;
         }
         let inherited = || before.map_or((0, 0), |pod| backoff::inherited(job, pod));
-        plan.create.push(Seat { index: Some(index), failures: per_index.then(inherited) });
+        plan.create.push(NewPod { index: Some(index), failures: per_index.then(inherited) });
     }
 }
 
 /// Indexes that have neither succeeded nor failed for good and have no pod, in order.
-fn vacant(look: &Look<'_>) -> impl Iterator<Item = i64> {
-    let leaves = |pod: &&Arc<Pod>| pod.metadata.is_deleted() && !pod.has_ended() && look.job.spec.replaces_only_failed();
-    let leaving = look.pods.iter().filter(leaves);
-    let taken: Indexes = look.active.iter().chain(leaving).filter_map(|pod| index(pod)).collect();
-    let given_up = look.given_up.clone().unwrap_or_default();
-    let done = look.done.clone();
+fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
+    let leaves = |pod: &&Arc<Pod>| pod.metadata.is_deleted() && !pod.has_ended() && observed.job.spec.replaces_only_failed();
+    let leaving = observed.pods.iter().filter(leaves);
+    let taken: Indexes = observed.active.iter().chain(leaving).filter_map(|pod| index(pod)).collect();
+    let given_up = observed.given_up.clone().unwrap_or_default();
+    let done = observed.done.clone();
     let absent: Vec<_> = taken
-        .absent(look.job.spec.completions.unwrap_or(0))
+        .absent(observed.job.spec.completions.unwrap_or(0))
         .filter(|index| !done.has(*index) && !given_up.has(*index))
         .take(BURST_MAX)
         .collect();
@@ -341,12 +341,12 @@ fn vacant(look: &Look<'_>) -> impl Iterator<Item = i64> {
 }
 
 /// At least so many active pods; of an indexed Job all second ones of an index and all without a proper one.
-fn superfluous(look: &Look<'_>, least: usize) -> Vec<Arc<Pod>> {
-    let completions = look.job.spec.completions.unwrap_or(0);
-    let mut left = look.active.clone();
-    by_dispensability(&mut left, |_| 0);
+fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
+    let completions = observed.job.spec.completions.unwrap_or(0);
+    let mut left = observed.active.clone();
+    sort_for_deletion(&mut left, |_| 0);
     let mut gone = Vec::new();
-    if look.job.spec.is_indexed() {
+    if observed.job.spec.is_indexed() {
         let mut kept = Indexes::default();
         // The one that is missed most keeps the index.
         let (mut keep, mut drop) = (Vec::new(), Vec::new());
@@ -368,14 +368,14 @@ fn superfluous(look: &Look<'_>, least: usize) -> Vec<Arc<Pod>> {
 }
 
 /// Notes in the status what has ended, and says whose finalizers may go then, and whether there may be more.
-fn track(look: &Look<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes) -> (Vec<Arc<Pod>>, bool) {
-    let job = look.job;
+fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes) -> (Vec<Arc<Pod>>, bool) {
+    let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
     let policy = job.spec.pod_failure_policy.as_ref();
-    let tracked: Vec<_> = look.pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.metadata.uid.clone()).collect();
+    let tracked: Vec<_> = observed.pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.metadata.uid.clone()).collect();
     settle(status, |uid| tracked.iter().any(|one| one == uid));
     let removed = |pod: &Pod| plan.remove.iter().any(|gone| gone.metadata.uid == pod.metadata.uid);
-    let mut pods: Vec<_> = look.pods.iter().filter(|pod| is_tracked(pod) && !removed(pod)).collect();
+    let mut pods: Vec<_> = observed.pods.iter().filter(|pod| is_tracked(pod) && !removed(pod)).collect();
     pods.sort_by_key(|pod| index(pod));
     let mut done = before.clone();
     let (mut release, mut more) = (Vec::new(), false);
@@ -383,8 +383,9 @@ fn track(look: &Look<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes)
     for pod in pods {
         let failed = has_failed(job, pod);
         let succeeded = pod.status.phase == "Succeeded";
-        let awaited =
-            || index(pod).and_then(|index| look.predecessors.get(&index)).is_some_and(|one| one.metadata.uid == pod.metadata.uid);
+        let awaited = || {
+            index(pod).and_then(|index| observed.predecessors.get(&index)).is_some_and(|one| one.metadata.uid == pod.metadata.uid)
+        };
         let may_go = job.metadata.is_deleted() || plan.end.is_some() || succeeded || (failed && !awaited());
         if !may_go {
             continue;
@@ -402,7 +403,7 @@ fn track(look: &Look<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes)
         } else if (failed || failed_as_a_whole)
             && !uncounted.failed.contains(uid)
             && (!job.spec.is_indexed() || valid.is_some())
-            && judge(policy, pod) != Verdict::Ignore
+            && evaluate(policy, pod) != Verdict::Ignore
         {
             uncounted.failed.push(uid.clone());
         }
@@ -416,7 +417,7 @@ fn track(look: &Look<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes)
     if job.spec.is_indexed() {
         status.succeeded = done.len();
         status.completed_indexes = done.to_string();
-        status.failed_indexes = look.given_up.as_ref().map(ToString::to_string);
+        status.failed_indexes = observed.given_up.as_ref().map(ToString::to_string);
     }
     (release, more)
 }

@@ -1,4 +1,4 @@
-//! What a Job's policies say of pods that failed and indexes that succeeded. Pure.
+//! Evaluates a Job's pod failure policy and success policy. No I/O.
 
 use serde::Deserialize;
 
@@ -94,7 +94,7 @@ impl ExitCodes {
 }
 
 /// Judges a failed pod.
-pub fn judge(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
+pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
     let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
     for (index, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let action = &rule.action;

@@ -1,4 +1,4 @@
-//! Jobs where pictures lag, requests fail, and names are used again.
+//! Tests of the Job controller with stale caches, failing requests and reused names.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,7 +51,7 @@ fn make_anew(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static,
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_was_not_heard_of_yet_is_not_made_again() {
     let documents = [("/api/v1/pods", frozen(&[]))];
-    assert_eq!(testing::asked_within(&[start], [job("first")], documents, A_WHILE, ALL_PODS).await, 1);
+    assert_eq!(testing::requests_within(&[start], [job("first")], documents, A_WHILE, ALL_PODS).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,7 +59,7 @@ async fn what_is_done_is_not_run_again_for_an_old_status() {
     let mut first = job("first");
     first["spec"]["completionMode"] = json!("Indexed");
     let documents = [("/apis/batch/v1/jobs", frozen(std::slice::from_ref(&first)))];
-    assert_eq!(testing::asked_within(&[start], [first, pod("Succeeded")], documents, A_WHILE, ALL_PODS).await, 0);
+    assert_eq!(testing::requests_within(&[start], [first, pod("Succeeded")], documents, A_WHILE, ALL_PODS).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +67,7 @@ async fn a_job_that_was_made_anew_does_not_wait_for_the_failures_of_the_one_befo
     let mut failed = pod("Failed");
     let ended = json!({"exitCode": 1, "finishedAt": crate::model::second(Timestamp::now() + SignedDuration::from_hours(1))});
     failed["status"]["containerStatuses"] = json!([{"name": "c", "state": {"terminated": ended}}]);
-    assert_eq!(testing::asked_within(&[start, make_anew], [job("first"), failed], [], A_WHILE, ALL_PODS).await, 1);
+    assert_eq!(testing::requests_within(&[start, make_anew], [job("first"), failed], [], A_WHILE, ALL_PODS).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,14 +77,14 @@ async fn a_suspended_job_goes_on_trying_to_stop_its_pods_and_says_that_they_run(
         resting["spec"]["suspend"] = json!(true);
         [resting, pod("Running")]
     };
-    assert!(testing::asked_within(&[start], objects(), [(THE_POD, refusal())], A_WHILE, THE_POD).await > 10);
+    assert!(testing::requests_within(&[start], objects(), [(THE_POD, refusal())], A_WHILE, THE_POD).await > 10);
     let runs = |job: &Value| job["status"]["active"] == 1;
     testing::work_until_changed(&[start], objects(), [(THE_POD, refusal())], ("batch/v1/jobs", "n/j"), runs).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_orphan_that_could_not_be_let_go_is_tried_again() {
-    assert!(testing::asked_within(&[start_orphans], [pod("Running")], [(THE_POD, refusal())], A_WHILE, THE_POD).await > 1);
+    assert!(testing::requests_within(&[start_orphans], [pod("Running")], [(THE_POD, refusal())], A_WHILE, THE_POD).await > 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,5 +98,5 @@ async fn pods_of_a_job_that_was_made_anew_are_let_go() {
 async fn a_pod_of_a_job_of_another_group_keeps_its_finalizer() {
     let mut other = pod("Running");
     other["metadata"]["ownerReferences"][0]["apiVersion"] = json!("example.com/v1");
-    assert_eq!(testing::asked_within(&[start_orphans], [other], [], A_WHILE, THE_POD).await, 0);
+    assert_eq!(testing::requests_within(&[start_orphans], [other], [], A_WHILE, THE_POD).await, 0);
 }

@@ -1,4 +1,4 @@
-//! A Job's status: what was counted, and its conditions. Pure.
+//! Computes the counters and conditions in a Job's status. No I/O.
 
 use jiff::Timestamp;
 

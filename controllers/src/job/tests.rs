@@ -1,4 +1,4 @@
-//! A Job's plans, policies and counts as tables.
+//! Table tests of Job plans, policies and counters.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -7,11 +7,11 @@ use kontiki_api::resources::JOBS;
 use serde_json::json;
 
 use super::{
-    act::body,
     backoff::Failures,
-    plan::{Plan, Seat, finish, plan},
-    policy::{Verdict, judge},
+    plan::{NewPod, Plan, finish, plan},
+    policy::{Verdict, evaluate},
     status::settle,
+    sync::body,
     *,
 };
 use crate::{model::Pod, pod_control::Owner, testing};
@@ -65,7 +65,7 @@ fn names(pods: &[Arc<Pod>]) -> String {
 
 /// Created seats, deleted, removed and released pods, and the reason why the Job ends.
 fn show(plan: &Plan) -> String {
-    let seat = |seat: &Seat| seat.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
+    let seat = |seat: &NewPod| seat.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
     let create: Vec<_> = plan.create.iter().map(seat).collect();
     let end = plan.end.as_ref().map_or("", |end| end.reason.as_str());
     format!("+{} -{} ~{} ={} {end}", create.join(","), names(&plan.delete), names(&plan.remove), names(&plan.release))
@@ -168,7 +168,7 @@ fn policies_decide_about_failures() {
     let words = "Container c for pod n/a failed with exit code 42 matching FailJob rule at index 1".to_owned();
     let cases = [("a!x42", Verdict::FailJob(words.clone())), ("a!x7", Verdict::FailIndex), ("a!x1", Verdict::Count)];
     for (text, wanted) in cases {
-        assert_eq!(judge(Some(&policy), &pod(text)), wanted, "{text}");
+        assert_eq!(evaluate(Some(&policy), &pod(text)), wanted, "{text}");
     }
     let mut disrupted = (*pod("a!x42")).clone();
     disrupted.status.conditions.push(Condition {
@@ -176,7 +176,7 @@ fn policies_decide_about_failures() {
         status: "True".into(),
         ..Condition::default()
     });
-    assert_eq!(judge(Some(&policy), &disrupted), Verdict::Ignore);
+    assert_eq!(evaluate(Some(&policy), &disrupted), Verdict::Ignore);
     let job = job(json!({"completions": 2, "parallelism": 2, "backoffLimit": 0, "podFailurePolicy": rules}), json!({}));
     let failed = decide(&job, "a!x42 b");
     assert_eq!(show(&failed), "+ -b ~ =a,b PodFailurePolicy");
@@ -286,7 +286,7 @@ fn a_pod_knows_its_index() {
     let template = json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c"}, {"name": "d", "env": [{"name": "A"}]}]}});
     let job = job(json!({"template": template, "completionMode": "Indexed", "completions": 2}), json!({}));
     let owner = Owner { key: JOBS, meta: &job.metadata };
-    let made = body(&job, owner, Seat { index: Some(1), failures: Some((2, 0)) });
+    let made = body(&job, owner, NewPod { index: Some(1), failures: Some((2, 0)) });
     assert_eq!((&made["metadata"]["generateName"], &made["spec"]["hostname"]), (&json!("job-1-"), &json!("job-1")));
     assert_eq!(made["metadata"]["annotations"], json!({COMPLETION_INDEX: "1", backoff::INDEX_FAILURES: "2"}));
     assert_eq!(made["metadata"]["labels"][COMPLETION_INDEX], "1");

@@ -1,4 +1,4 @@
-//! What the controllers look at of each kind: projections, decoded once per change for all of them.
+//! Projections of API objects with only the fields that the controllers read, decoded once per change and shared.
 
 mod pod;
 mod selector;

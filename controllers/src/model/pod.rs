@@ -1,4 +1,4 @@
-//! What the controllers look at of a pod.
+//! The fields of a pod that the controllers read.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::taint::Toleration;

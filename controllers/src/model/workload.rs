@@ -1,4 +1,4 @@
-//! Workloads whose pods are alike: ReplicaSets, ReplicationControllers, Deployments.
+//! The projection of workloads with interchangeable pods: ReplicaSets, ReplicationControllers and Deployments.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};

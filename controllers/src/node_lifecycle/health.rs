@@ -1,4 +1,4 @@
-//! Whether a node is silent, and which conditions and taints follow. Pure.
+//! Detects missed node heartbeats and derives the node's conditions and taints. No I/O.
 
 use std::time::Duration;
 
@@ -28,13 +28,13 @@ const PRESSURES: [(&str, &str); 4] = [
 /// A node's last sign of life. Its own clock may be wrong, and this one's may be set anew: what counts is how long ago a new
 /// sign was seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sign {
+pub struct Heartbeat {
     renewed: Option<Timestamp>,
     heartbeat: Option<Timestamp>,
     seen_at: Instant,
 }
 
-impl Sign {
+impl Heartbeat {
     /// The sign after a look at the node and its Lease.
     pub fn after(before: Option<Self>, node: &Node, lease: Option<&Lease>, now: Instant) -> Self {
         let renewed = lease.and_then(|lease| lease.spec.renew_time);
@@ -46,7 +46,7 @@ impl Sign {
     }
 
     /// How long the node may still be silent; `None` if it has been for too long.
-    pub fn patience(&self, grace: Duration, now: Instant) -> Option<Duration> {
+    pub fn grace_left(&self, grace: Duration, now: Instant) -> Option<Duration> {
         grace.checked_sub(now.duration_since(self.seen_at)).filter(|left| !left.is_zero())
     }
 }
@@ -78,14 +78,14 @@ pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
 }
 
 /// Whether a node has a taint that drives pods away because it is not ready.
-pub fn is_driving(node: &Node) -> bool {
+pub fn has_eviction_taint(node: &Node) -> bool {
     let unready = |taint: &Taint| taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str());
     node.spec.taints.iter().any(unready)
 }
 
 /// What becomes of the taint that drives pods away from a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Driving {
+pub enum Eviction {
     /// It is put on.
     Begins,
     /// One that is there stays while its reason does.
@@ -95,7 +95,7 @@ pub enum Driving {
 }
 
 /// The taints that a node ought to have, in place of those that are ours; `None` where it has them.
-pub fn taints(node: &Node, driving: Driving, now: Timestamp) -> Option<Vec<Taint>> {
+pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
     // One that has never said anything is trusted until it has been silent for too long.
     let unready = match node.condition("Ready").map(|ready| ready.status.as_str()) {
         None | Some("True") => None,
@@ -112,7 +112,7 @@ pub fn taints(node: &Node, driving: Driving, now: Timestamp) -> Option<Vec<Taint
         wanted.push(Taint::new(UNSCHEDULABLE, NO_SCHEDULE));
     }
     if let Some(key) = unready
-        && (driving == Driving::Begins || (driving == Driving::Stays && is_driving(node)))
+        && (eviction == Eviction::Begins || (eviction == Eviction::Stays && has_eviction_taint(node)))
     {
         wanted.push(Taint::new(key, NO_EXECUTE));
     }
@@ -158,11 +158,11 @@ mod tests {
         let after = |seconds| began + Duration::from_secs(seconds);
         let node = node("True", json!({}));
         let grace = Duration::from_secs(50);
-        let first = Sign::after(None, &node, Some(&lease(5)), began);
-        assert_eq!(first.patience(grace, after(10)), Some(Duration::from_secs(40)), "its clock may be wrong");
-        let same = Sign::after(Some(first), &node, Some(&lease(5)), after(40));
-        assert_eq!(same.patience(grace, after(50)), None);
-        assert!(Sign::after(Some(same), &node, Some(&lease(15)), after(50)).patience(grace, after(50)).is_some());
+        let first = Heartbeat::after(None, &node, Some(&lease(5)), began);
+        assert_eq!(first.grace_left(grace, after(10)), Some(Duration::from_secs(40)), "its clock may be wrong");
+        let same = Heartbeat::after(Some(first), &node, Some(&lease(5)), after(40));
+        assert_eq!(same.grace_left(grace, after(50)), None);
+        assert!(Heartbeat::after(Some(same), &node, Some(&lease(15)), after(50)).grace_left(grace, after(50)).is_some());
     }
 
     #[test]
@@ -178,30 +178,30 @@ mod tests {
     #[test]
     fn taints_follow_conditions() {
         let unreachable = ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
-        assert_eq!(keys(taints(&node("Unknown", json!({})), Driving::Begins, at(1))), unreachable);
-        assert_eq!(keys(taints(&node("Unknown", json!({})), Driving::Stays, at(1))), unreachable[..1]);
+        assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Begins, at(1))), unreachable);
+        assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Stays, at(1))), unreachable[..1]);
         let cordoned = node("True", json!({"unschedulable": true}));
-        assert_eq!(keys(taints(&cordoned, Driving::Begins, at(1))), ["node.kubernetes.io/unschedulable:NoSchedule"]);
+        assert_eq!(keys(taints(&cordoned, Eviction::Begins, at(1))), ["node.kubernetes.io/unschedulable:NoSchedule"]);
         let mut full = node("True", json!({}));
         full.status.conditions.push(Condition { r#type: "DiskPressure".into(), status: "True".into(), ..Condition::default() });
-        assert_eq!(keys(taints(&full, Driving::Begins, at(1))), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
+        assert_eq!(keys(taints(&full, Eviction::Begins, at(1))), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
         let mut mute = node("True", json!({"taints": [{"key": NOT_READY, "effect": "NoSchedule"}]}));
         mute.status.conditions.clear();
-        assert_eq!(keys(taints(&mute, Driving::Begins, at(1))), Vec::<String>::new(), "its Lease may be all that it keeps up");
+        assert_eq!(keys(taints(&mute, Eviction::Begins, at(1))), Vec::<String>::new(), "its Lease may be all that it keeps up");
     }
 
     #[test]
     fn a_node_that_is_back_loses_our_taints_alone() {
         let mine = json!([{"key": NOT_READY, "effect": "NoSchedule"}, {"key": "gpu", "effect": "NoSchedule"}]);
-        assert_eq!(keys(taints(&node("True", json!({"taints": mine})), Driving::Begins, at(1))), ["gpu:NoSchedule"]);
+        assert_eq!(keys(taints(&node("True", json!({"taints": mine})), Eviction::Begins, at(1))), ["gpu:NoSchedule"]);
         assert_eq!(
-            taints(&node("True", json!({"taints": [{"key": "gpu", "effect": "NoExecute"}]})), Driving::Begins, at(1)),
+            taints(&node("True", json!({"taints": [{"key": "gpu", "effect": "NoExecute"}]})), Eviction::Begins, at(1)),
             None
         );
         let old = json!([{"key": NOT_READY, "effect": "NoSchedule"}, {"key": NOT_READY, "effect": "NoExecute"}]);
         let silent = node("Unknown", json!({"taints": old}));
         let unreachable = ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
-        assert_eq!(keys(taints(&silent, Driving::Stays, at(1))), unreachable);
-        assert_eq!(keys(taints(&silent, Driving::Ends, at(1))), unreachable[..1]);
+        assert_eq!(keys(taints(&silent, Eviction::Stays, at(1))), unreachable);
+        assert_eq!(keys(taints(&silent, Eviction::Ends, at(1))), unreachable[..1]);
     }
 }

@@ -1,7 +1,8 @@
-//! Nodes that fall silent: their conditions become Unknown, they are tainted, and their pods are not ready any more.
+//! The node lifecycle controller: when a node's heartbeats stop, sets its conditions to Unknown, taints it and marks its pods
+//! not ready, which removes them from their Services.
 //!
-//! In: nodes, their Leases, their pods. Out: conditions, taints, and pods out of their Services. Conditions and taints
-//! are decided in [`health`], the pace in [`zones`]; pods leave by the taints ([`crate::taint_eviction`]).
+//! Reads nodes, their Leases and their pods. [`health`] decides the conditions and taints, and [`zones`] the eviction rate;
+//! [`crate::taint_eviction`] evicts the pods.
 //! <https://kubernetes.io/docs/concepts/architecture/nodes/#node-controller>
 
 pub mod health;
@@ -28,8 +29,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::zones::Rates;
 use self::{
-    health::{Driving, Sign},
-    zones::Pacer,
+    health::{Eviction, Heartbeat},
+    zones::EvictionLimiter,
 };
 use crate::{
     context::context,
@@ -139,53 +140,53 @@ pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// What is remembered of a node.
 struct Known {
     uid: String,
-    sign: Sign,
+    heartbeat: Heartbeat,
 }
 
 /// What is remembered of nodes.
 #[derive(Default)]
-struct Memory {
+struct State {
     nodes: Mutex<HashMap<String, Known>>,
-    pacer: Mutex<Pacer>,
+    limiter: Mutex<EvictionLimiter>,
 }
 
 /// Begins to look after nodes.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_lifecycle");
-    run::tell_own(&context.nodes, &queue);
+    run::enqueue_changed(&context.nodes, &queue);
     let add = Arc::clone(&queue);
     context.leases.on_version(move |lease| add.add(ObjectKey::new("", lease.metadata.name.clone())));
-    let (context, memory) = (Arc::clone(context), Arc::new(Memory::default()));
+    let (context, state) = (Arc::clone(context), Arc::new(State::default()));
     Box::pin(async move {
-        run::run(queue, "node_lifecycle", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
+        run::run(queue, "node_lifecycle", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
     })
 }
 
-async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> Reconciled {
     let Some(node) = context.nodes.get("", &key.name) else {
-        let known = memory.nodes.lock().remove(&key.name);
+        let known = state.nodes.lock().remove(&key.name);
         if let Some(known) = known {
-            tell(&context, &key.name, known.uid, "RemovingNode", &format!("Removing Node {} from Controller", key.name));
+            record_event(&context, &key.name, known.uid, "RemovingNode", &format!("Removing Node {} from Controller", key.name));
         }
         return Ok(None);
     };
     let (now, tick) = (Timestamp::now(), Instant::now());
     let lease = context.leases.get("kube-node-lease", &key.name);
-    let (sign, is_new) = {
-        let mut nodes = memory.nodes.lock();
+    let (heartbeat, is_new) = {
+        let mut nodes = state.nodes.lock();
         let before = nodes.remove(&key.name);
         let is_new = before.is_none();
-        let sign = Sign::after(before.map(|known| known.sign), &node, lease.as_deref(), tick);
-        nodes.insert(key.name.clone(), Known { uid: node.metadata.uid.clone(), sign: sign.clone() });
-        (sign, is_new)
+        let heartbeat = Heartbeat::after(before.map(|known| known.heartbeat), &node, lease.as_deref(), tick);
+        nodes.insert(key.name.clone(), Known { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() });
+        (heartbeat, is_new)
     };
     if is_new {
         let words = format!("Registered Node {} in Controller", key.name);
-        tell(&context, &key.name, node.metadata.uid.clone(), "RegisteredNode", &words);
+        record_event(&context, &key.name, node.metadata.uid.clone(), "RegisteredNode", &words);
     }
-    let patience = sign.patience(context.options.node_monitor_grace_period, tick);
+    let grace_left = heartbeat.grace_left(context.options.node_monitor_grace_period, tick);
     let client = context.client();
-    if let Some(conditions) = patience.is_none().then(|| health::unknown(&node, now)).flatten() {
+    if let Some(conditions) = grace_left.is_none().then(|| health::unknown(&node, now)).flatten() {
         let version = &node.metadata.resource_version;
         let patch = json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } });
         client.patch::<Value>(NODES, "", &key.name, Some("status"), Patch::Merge(patch)).await?;
@@ -201,13 +202,14 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     // One that has said nothing yet does not take the turn of those that are lost.
     let unready = node.condition("Ready").is_some_and(|ready| ready.status != "True");
     let rates = &context.options.eviction_rates;
-    let driving = if unready { memory.pacer.lock().driving(rates, &node, || context.nodes.list(), now) } else { Driving::Ends };
-    if let Some(taints) = health::taints(&node, driving, now) {
+    let eviction =
+        if unready { state.limiter.lock().eviction(rates, &node, || context.nodes.list(), now) } else { Eviction::Ends };
+    if let Some(taints) = health::taints(&node, eviction, now) {
         let version = &node.metadata.resource_version;
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": taints } });
         client.patch::<Value>(NODES, "", &key.name, None, Patch::Merge(patch)).await?;
-        if driving == Driving::Begins {
-            crate::metrics::node_given_up(zones::zone(&node));
+        if eviction == Eviction::Begins {
+            crate::metrics::node_evicted(zones::zone(&node));
         }
         return Ok(Some(SOON));
     }
@@ -216,11 +218,11 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
             not_ready(&context, pod, now).await?;
         }
     }
-    Ok(Some(patience.map_or(LOOK, |patience| patience.min(LOOK))))
+    Ok(Some(grace_left.map_or(LOOK, |grace_left| grace_left.min(LOOK))))
 }
 
 /// Records that a node has come or gone.
-fn tell(context: &Context, name: &str, uid: String, reason: &str, words: &str) {
+fn record_event(context: &Context, name: &str, uid: String, reason: &str, words: &str) {
     let node = ObjectReference {
         api_version: NODES.api_version(),
         kind: NODES.kind.to_owned(),
@@ -255,7 +257,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_comes_is_told_of() {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-        assert!(testing::are_told(&[start], [node], "Node a event: Registered Node a in Controller").await);
+        assert!(testing::records_event(&[start], [node], "Node a event: Registered Node a in Controller").await);
     }
 
     #[tokio::test(start_paused = true)]

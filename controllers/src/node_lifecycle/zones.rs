@@ -1,5 +1,7 @@
-//! How fast pods are driven away from nodes that are not ready: slower where much of a zone is, not at all where
-//! everything is, for then it is rather the network that is broken. Pure.
+//! Per-zone rate limits for evicting pods from nodes that are not ready. No I/O.
+//!
+//! Eviction slows down when much of a zone is not ready, and stops when every node is, because a network failure is then more
+//! likely.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -11,7 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{
     Node,
-    health::{self, Driving},
+    health::{self, Eviction},
 };
 
 /// How fast nodes are given up, under the names of kube-controller-manager's flags.
@@ -116,23 +118,23 @@ impl Counts {
 
 /// When nodes were last given up, by zone, and how they are.
 #[derive(Debug, Default)]
-pub struct Pacer {
+pub struct EvictionLimiter {
     last: HashMap<String, Timestamp>,
     counts: Counts,
 }
 
-impl Pacer {
+impl EvictionLimiter {
     /// Whether pods are driven away from a node that is not ready. Once no node is, they stay on those that were given up before, too.
-    pub fn driving(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Driving {
+    pub fn eviction(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Eviction {
         if !self.counts.hold_for(node, now) {
             self.counts = Counts::of(&all(), now);
         }
         if self.counts.are_lost() {
-            Driving::Ends
-        } else if !health::is_driving(node) && self.permit(rates, node, now) {
-            Driving::Begins
+            Eviction::Ends
+        } else if !health::has_eviction_taint(node) && self.permit(rates, node, now) {
+            Eviction::Begins
         } else {
-            Driving::Stays
+            Eviction::Stays
         }
     }
 
@@ -170,51 +172,51 @@ mod tests {
     }
 
     /// What becomes of the last of these nodes.
-    fn driving(pacer: &mut Pacer, nodes: &[Arc<Node>], second: i64) -> Driving {
-        pacer.driving(&Rates::default(), nodes.last().unwrap(), || nodes.to_vec(), at(second))
+    fn eviction(limiter: &mut EvictionLimiter, nodes: &[Arc<Node>], second: i64) -> Eviction {
+        limiter.eviction(&Rates::default(), nodes.last().unwrap(), || nodes.to_vec(), at(second))
     }
 
     #[test]
     fn one_after_another() {
-        let one = |nodes: &[Arc<Node>]| driving(&mut Pacer::default(), nodes, 9);
-        let mut pacer = Pacer::default();
+        let one = |nodes: &[Arc<Node>]| eviction(&mut EvictionLimiter::default(), nodes, 9);
+        let mut limiter = EvictionLimiter::default();
         let some = nodes("a", 3, 2);
-        let found = [9, 18, 19].map(|second| driving(&mut pacer, &some, second));
-        assert_eq!(found, [Driving::Begins, Driving::Stays, Driving::Begins]);
-        assert_eq!(one(&nodes("a", 2, 3)), Driving::Stays, "much of a small zone");
+        let found = [9, 18, 19].map(|second| eviction(&mut limiter, &some, second));
+        assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
+        assert_eq!(one(&nodes("a", 2, 3)), Eviction::Stays, "much of a small zone");
         let large = nodes("a", 20, 40);
-        let mut pacer = Pacer::default();
-        let found = [9, 108, 109].map(|second| driving(&mut pacer, &large, second));
-        assert_eq!(found, [Driving::Begins, Driving::Stays, Driving::Begins]);
+        let mut limiter = EvictionLimiter::default();
+        let found = [9, 108, 109].map(|second| eviction(&mut limiter, &large, second));
+        assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
         let lost: Vec<_> = nodes("b", 1, 0).into_iter().chain(nodes("a", 0, 3)).collect();
-        assert_eq!(one(&lost), Driving::Begins, "another zone works");
+        assert_eq!(one(&lost), Eviction::Begins, "another zone works");
         let mut excluded = nodes("a", 2, 3);
         Arc::make_mut(&mut excluded[2]).metadata.labels.insert(EXCLUDED.to_owned(), String::new());
-        assert_eq!(one(&excluded), Driving::Begins, "two of four are not much");
+        assert_eq!(one(&excluded), Eviction::Begins, "two of four are not much");
         let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
-        let nobody = Pacer::default().driving(&rates, &some[4], || some.clone(), at(9));
-        assert_eq!(nobody, Driving::Stays, "nobody is to be driven away");
+        let nobody = EvictionLimiter::default().eviction(&rates, &some[4], || some.clone(), at(9));
+        assert_eq!(nobody, Eviction::Stays, "nobody is to be driven away");
     }
 
     #[test]
     fn nobody_goes_once_no_node_is_ready() {
-        let mut pacer = Pacer::default();
-        assert_eq!(driving(&mut pacer, &nodes("a", 1, 1), 9), Driving::Begins);
+        let mut limiter = EvictionLimiter::default();
+        assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Begins);
         let both = nodes("a", 0, 2);
-        let first = pacer.driving(&Rates::default(), &both[0], || both.clone(), at(9));
-        assert_eq!(first, Driving::Ends, "it is news that this one is not ready");
-        assert_eq!(driving(&mut pacer, &both, 10), Driving::Ends);
+        let first = limiter.eviction(&Rates::default(), &both[0], || both.clone(), at(9));
+        assert_eq!(first, Eviction::Ends, "it is news that this one is not ready");
+        assert_eq!(eviction(&mut limiter, &both, 10), Eviction::Ends);
     }
 
     #[test]
     fn nodes_are_counted_once_a_second() {
-        let (some, mut pacer, mut counted) = (nodes("a", 3, 2), Pacer::default(), 0);
+        let (some, mut limiter, mut counted) = (nodes("a", 3, 2), EvictionLimiter::default(), 0);
         for (second, node) in [(9, 3), (9, 4), (9, 3), (10, 4)] {
             let all = || {
                 counted += 1;
                 some.clone()
             };
-            pacer.driving(&Rates::default(), &some[node], all, at(second));
+            limiter.eviction(&Rates::default(), &some[node], all, at(second));
         }
         assert_eq!(counted, 2);
     }

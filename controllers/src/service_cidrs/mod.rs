@@ -1,7 +1,7 @@
-//! The networks of Services, and the objects of their addresses.
+//! The ServiceCIDR controller and the IPAddress repair loop.
 //!
-//! In: ServiceCIDRs, IPAddresses, Services. Out: each ServiceCIDR ready and held by a finalizer while it goes and
-//! addresses of it are in use; Services and addresses that agree (`repair.rs`).
+//! Reads ServiceCIDRs, IPAddresses and Services. Marks each ServiceCIDR ready, and holds a deleted one with a finalizer while
+//! its addresses are in use. `repair.rs` keeps Services and IPAddresses consistent.
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/#ip-address-objects>
 
 mod repair;
@@ -21,10 +21,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    conditional_write::write_status,
     context::context,
     model::{Condition, Meta, conditions, objects},
     run::{self, Reconciled, gone},
-    written::write_status,
 };
 
 context!(Context reads service_cidrs, ip_addresses, services);
@@ -123,7 +123,7 @@ fn left(passed: SignedDuration) -> Option<Duration> {
 /// Begins to tend networks and addresses.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("service_cidrs");
-    run::tell_own(&context.service_cidrs, &queue);
+    run::enqueue_changed(&context.service_cidrs, &queue);
     let (tended, repaired) = (run::controller(context, &queue, "service_cidrs", cancel.clone(), reconcile), Arc::clone(context));
     Box::pin(async move {
         tokio::select! {

@@ -1,7 +1,7 @@
-//! Compares Services with the objects of their addresses, and mends what differs; who can mend it alone is told.
+//! Compares Services with their IPAddress objects and repairs inconsistencies. An event reports those that the user must fix.
 //!
-//! A Service and its address are written together, so a difference is nobody's ordinary doing: an object that somebody has
-//! changed or removed, a store that was restored.
+//! A Service and its IPAddress are written together, so they differ only after an unusual change: an object was edited or
+//! deleted directly, or the store was restored.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,7 +31,7 @@ const ORPHAN_SECONDS: i64 = 60;
 
 /// What is done about a difference.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Act {
+enum Repair {
     /// Its owner has to.
     Nothing,
     /// The address is made.
@@ -52,8 +52,8 @@ struct Finding {
     /// Who is told.
     about: ObjectReference,
     /// Reason and words; none where nobody needs to know.
-    told: Option<(&'static str, String)>,
-    act: Act,
+    event: Option<(&'static str, String)>,
+    act: Repair,
 }
 
 fn family(address: &str) -> &'static str {
@@ -65,7 +65,7 @@ fn seconds(meta: &Meta, now: Timestamp) -> i64 {
 }
 
 /// What the picture is. There may be tens of thousands of each kind, so they are found without a search.
-struct Picture<'a> {
+struct Snapshot<'a> {
     services: &'a [Arc<Service>],
     addresses: &'a [Arc<IpAddress>],
     networks: &'a [Arc<ServiceCidr>],
@@ -78,7 +78,7 @@ struct Picture<'a> {
     in_use: HashSet<IpAddr>,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> Snapshot<'a> {
     fn new(
         services: &'a [Arc<Service>],
         addresses: &'a [Arc<IpAddress>],
@@ -110,22 +110,22 @@ impl<'a> Picture<'a> {
             return None;
         }
         let family = family(&address);
-        let finding = |told, act| {
+        let finding = |event, act| {
             let (service, about) = ((meta.namespace.clone(), meta.name.clone()), reference(meta, SERVICES));
-            Some(Finding { address: parsed.to_string(), service, about, told, act })
+            Some(Finding { address: parsed.to_string(), service, about, event, act })
         };
         let networks = self.networks.iter().flat_map(|network| &network.spec.cidrs);
         if !networks.into_iter().any(|network| contains(network, parsed)) {
             let words =
                 format!("Cluster IP [{family}]: {address} is not within any configured Service CIDR; please recreate service");
-            return finding(Some(("ClusterIPOutOfRange", words)), Act::Nothing);
+            return finding(Some(("ClusterIPOutOfRange", words)), Repair::Nothing);
         }
         let Some(found) = self.by_name.get(address.as_str()) else {
             let words = format!("Cluster IP [{family}]: {address} is not allocated; repairing");
-            return finding(Some(("ClusterIPNotAllocated", words)), Act::Create);
+            return finding(Some(("ClusterIPNotAllocated", words)), Repair::Create);
         };
         let parent = &found.spec.parent_ref;
-        let recreate = || Act::Recreate(found.metadata.uid.clone());
+        let recreate = || Repair::Recreate(found.metadata.uid.clone());
         let is_service = parent.group.is_empty() && parent.resource == "services";
         if !is_service || (&parent.namespace, &parent.name) != (&meta.namespace, &meta.name) {
             let others = self.by_service.get(&(&*parent.namespace, &*parent.name)).filter(|_| is_service);
@@ -133,7 +133,7 @@ impl<'a> Picture<'a> {
                 Some(others) if others.contains(&parsed) => {
                     let words =
                         format!("Cluster IP [{family}]:{address} was assigned to multiple services; please recreate service");
-                    finding(Some(("ClusterIPAlreadyAllocated", words)), Act::Nothing)
+                    finding(Some(("ClusterIPAlreadyAllocated", words)), Repair::Nothing)
                 }
                 _ => {
                     let (namespace, name) = (&meta.namespace, &meta.name);
@@ -174,8 +174,8 @@ impl<'a> Picture<'a> {
             address: name.clone(),
             service: (namespace.clone(), service.clone()),
             about: reference(meta, IP_ADDRESSES),
-            told: Some((reason, words)),
-            act: Act::Delete(meta.uid.clone()),
+            event: Some((reason, words)),
+            act: Repair::Delete(meta.uid.clone()),
         })
     }
 }
@@ -186,9 +186,9 @@ pub async fn run(context: Arc<Context>) {
         tokio::time::sleep(PERIOD).await;
         let (services, addresses) = (context.services.list(), context.ip_addresses.list());
         let networks = context.service_cidrs.list();
-        for finding in Picture::new(&services, &addresses, &networks, Timestamp::now()).findings() {
-            tracing::warn!(?finding, "addresses and Services differ");
-            if let Some((reason, words)) = &finding.told {
+        for finding in Snapshot::new(&services, &addresses, &networks, Timestamp::now()).findings() {
+            tracing::warn!(?finding, "IPAddresses and Services are inconsistent");
+            if let Some((reason, words)) = &finding.event {
                 context.recorder.by("ipallocator-repair-controller").event(
                     &finding.about,
                     EventType::Warning,
@@ -197,7 +197,7 @@ pub async fn run(context: Arc<Context>) {
                 );
             }
             if let Err(error) = act(&context, &finding).await {
-                tracing::debug!(%error, "an address is not mended yet");
+                tracing::debug!(%error, "cannot repair IPAddress");
             }
         }
     }
@@ -216,10 +216,10 @@ async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
         client.create::<Value>(IP_ADDRESSES, "", &object).await.map(drop)
     };
     match &finding.act {
-        Act::Nothing => Ok(()),
-        Act::Create => create().await,
-        Act::Delete(uid) => delete(uid).await,
-        Act::Recreate(uid) => {
+        Repair::Nothing => Ok(()),
+        Repair::Create => create().await,
+        Repair::Delete(uid) => delete(uid).await,
+        Repair::Recreate(uid) => {
             delete(uid).await?;
             create().await
         }
@@ -251,26 +251,26 @@ mod tests {
         address_since(name, service, "2026-01-01T00:00:00Z")
     }
 
-    fn found(services: &[Arc<Service>], addresses: &[Arc<IpAddress>]) -> Vec<(String, &'static str, Act)> {
+    fn found(services: &[Arc<Service>], addresses: &[Arc<IpAddress>]) -> Vec<(String, &'static str, Repair)> {
         let network = json!({ "metadata": { "name": "kubernetes" }, "spec": { "cidrs": ["10.96.0.0/16", "fd00::/112"] } });
         let networks = [Arc::new(serde_json::from_value(network).unwrap())];
-        let picture = Picture::new(services, addresses, &networks, NOW.parse().unwrap());
-        let short = |finding: Finding| (finding.address, finding.told.map_or("", |(reason, _)| reason), finding.act);
-        picture.findings().into_iter().map(short).collect()
+        let snapshot = Snapshot::new(services, addresses, &networks, NOW.parse().unwrap());
+        let short = |finding: Finding| (finding.address, finding.event.map_or("", |(reason, _)| reason), finding.act);
+        snapshot.findings().into_iter().map(short).collect()
     }
 
     #[test]
     fn each_service_has_its_address_and_no_address_is_nobodys() {
         let services = [service("a", "10.96.0.5"), service("b", "10.96.0.6"), service("headless", "None")];
         assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "b")]), []);
-        let missing = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Act::Create);
+        let missing = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Create);
         assert_eq!(found(&services, &[address("10.96.0.5", "a")]), [missing]);
-        let wrong = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Act::Recreate("10.96.0.6".to_owned()));
+        let wrong = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Recreate("10.96.0.6".to_owned()));
         assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "gone")]), [wrong]);
         let leaked = [address("10.96.0.7", "gone"), address_since("10.96.0.8", "gone", "2026-01-01T00:09:30Z")];
-        let gone = ("10.96.0.7".to_owned(), "IPAddressNotAllocated", Act::Delete("10.96.0.7".to_owned()));
+        let gone = ("10.96.0.7".to_owned(), "IPAddressNotAllocated", Repair::Delete("10.96.0.7".to_owned()));
         assert_eq!(found(&[], &leaked), [gone]);
-        let other = ("10.96.0.9".to_owned(), "IPAddressWrongReference", Act::Delete("10.96.0.9".to_owned()));
+        let other = ("10.96.0.9".to_owned(), "IPAddressWrongReference", Repair::Delete("10.96.0.9".to_owned()));
         assert_eq!(found(&services[..1], &[address("10.96.0.5", "a"), address("10.96.0.9", "a")]), [other]);
     }
 
@@ -278,31 +278,31 @@ mod tests {
     fn both_families_have_their_objects() {
         let dual = [service("a", "10.96.0.5,fd00:0::5")];
         assert_eq!(found(&dual, &[address("10.96.0.5", "a"), address("fd00::5", "a")]), []);
-        let missing = ("fd00::5".to_owned(), "ClusterIPNotAllocated", Act::Create);
+        let missing = ("fd00::5".to_owned(), "ClusterIPNotAllocated", Repair::Create);
         assert_eq!(found(&dual, &[address("10.96.0.5", "a")]), [missing]);
-        let given_back = ("fd00::5".to_owned(), "IPAddressWrongReference", Act::Delete("fd00::5".to_owned()));
+        let given_back = ("fd00::5".to_owned(), "IPAddressWrongReference", Repair::Delete("fd00::5".to_owned()));
         assert_eq!(found(&[service("a", "10.96.0.5")], &[address("10.96.0.5", "a"), address("fd00::5", "a")]), [given_back]);
     }
 
     #[test]
     fn what_only_its_owner_can_mend_is_told() {
         let twice = [service("a", "10.96.0.5"), service("b", "10.96.0.5"), service("far", "10.97.0.1")];
-        let told = [
-            ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Act::Nothing),
-            ("10.97.0.1".to_owned(), "ClusterIPOutOfRange", Act::Nothing),
+        let event = [
+            ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Repair::Nothing),
+            ("10.97.0.1".to_owned(), "ClusterIPOutOfRange", Repair::Nothing),
         ];
-        assert_eq!(found(&twice, &[address("10.96.0.5", "a")]), told);
+        assert_eq!(found(&twice, &[address("10.96.0.5", "a")]), event);
     }
 
     #[test]
     fn an_address_that_was_changed_is_made_anew() {
         let mut bare = IpAddress::clone(&address("10.96.0.5", "a"));
         bare.metadata.labels.clear();
-        let anew = ("10.96.0.5".to_owned(), "", Act::Recreate("10.96.0.5".to_owned()));
+        let anew = ("10.96.0.5".to_owned(), "", Repair::Recreate("10.96.0.5".to_owned()));
         assert_eq!(found(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [anew]);
         let mut moved = IpAddress::clone(&address("10.96.0.6", "a"));
         moved.spec.parent_ref.resource = "gateways".to_owned();
-        let gone = ("10.96.0.6".to_owned(), "IPAddressNotAllocated", Act::Delete("10.96.0.6".to_owned()));
+        let gone = ("10.96.0.6".to_owned(), "IPAddressNotAllocated", Repair::Delete("10.96.0.6".to_owned()));
         assert_eq!(found(&[], &[Arc::new(moved)]), [gone]);
     }
     #[test]

@@ -1,4 +1,4 @@
-//! Claims of a StatefulSet's pods: what they are called, and whom they go with. Pure.
+//! The PersistentVolumeClaims of a StatefulSet's pods: their names, and their owners under the retention policy. No I/O.
 
 use std::sync::Arc;
 

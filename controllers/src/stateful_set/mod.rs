@@ -1,7 +1,7 @@
-//! StatefulSets: pods with names and claims that last.
+//! The StatefulSet controller: runs pods with stable names and persistent claims.
 //!
-//! In: the set, the pods near it, its claims, the revisions of its template. Out: claims and pods created, pods
-//! deleted, the history kept, and the status. What comes and goes is decided in [`plan`].
+//! Reads the StatefulSet, its own and orphaned pods, its claims and its ControllerRevisions; creates claims, creates and deletes
+//! pods, maintains the revision history and writes the status. [`plan`] makes the decisions.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/>
 
 pub mod claims;
@@ -99,9 +99,9 @@ objects!(StatefulSet);
 /// Begins to look after StatefulSets.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("statefulset");
-    run::tell_own(&context.stateful_sets, &queue);
+    run::enqueue_changed(&context.stateful_sets, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.pods, &queue, "StatefulSet", move |pod| {
+    run::enqueue_owner(&context.pods, &queue, "StatefulSet", move |pod| {
         let sets = adopting.stateful_sets.in_namespace(&pod.namespace);
         sets.iter().filter(|set| is_member(set, pod)).map(|set| set.metadata.key()).collect()
     });
@@ -125,7 +125,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
     let claim = pod_control::claim(meta, indexers::near(&context.pods, meta), |pod: &Pod| is_member(&set, &pod.metadata));
-    let pods = pod_control::enact(&context, owner, PODS, claim, &[]).await?;
+    let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?;
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
     let history =
         revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, HASH_LABEL)
@@ -195,7 +195,7 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
         }
         Action::Wait(number, claim) => {
             let pod = format!("Pod {}-{number}", set.metadata.name);
-            tell(context, owner, "Create", &pod, Some(&format!("pvc {claim} is being deleted")));
+            record_event(context, owner, "Create", &pod, Some(&format!("pvc {claim} is being deleted")));
             Ok(())
         }
         Action::Repair(pod) => {
@@ -203,7 +203,7 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
             // Of pods that are on their way out only the claims are put right.
             if plan::ordinal(&set.metadata.name, &pod.metadata.name).is_some_and(|number| set.spec.has(number)) {
                 let failure = repaired.as_ref().err().map(|error| error as &dyn Display);
-                tell(context, owner, "Update", &format!("Pod {}", pod.metadata.name), failure);
+                record_event(context, owner, "Update", &format!("Pod {}", pod.metadata.name), failure);
             }
             repaired
         }
@@ -227,7 +227,7 @@ fn body(set: &StatefulSet, owner: Owner<'_>, number: i64, revision: &str, templa
     pod
 }
 
-fn tell(context: &Context, owner: Owner<'_>, verb: &str, what: &str, failure: Option<&dyn Display>) {
+fn record_event(context: &Context, owner: Owner<'_>, verb: &str, what: &str, failure: Option<&dyn Display>) {
     let set = &owner.meta.name;
     let (type_, reason, message) = match failure {
         None => (EventType::Normal, format!("Successful{verb}"), format!("{verb} {what} in StatefulSet {set} successful")),
@@ -236,7 +236,7 @@ fn tell(context: &Context, owner: Owner<'_>, verb: &str, what: &str, failure: Op
             (EventType::Warning, format!("Failed{verb}"), message)
         }
     };
-    owner.tell(context, type_, &reason, message);
+    owner.record_event(context, type_, &reason, message);
 }
 
 async fn create(
@@ -253,13 +253,13 @@ async fn create(
     let name = format!("{}-{number}", set.metadata.name);
     match context.client().create::<Pod>(PODS, namespace, &pod).await {
         Ok(made) => {
-            tell(context, owner, "Create", &format!("Pod {name}"), None);
+            record_event(context, owner, "Create", &format!("Pod {name}"), None);
             seen(|| context.pods.get(namespace, &name).is_some()).await;
             repair(context, set, owner, &made).await
         }
         Err(error) => {
             if !error.is_already_exists() && !error.is_namespace_terminating() {
-                tell(context, owner, "Create", &format!("Pod {name}"), Some(&error));
+                record_event(context, owner, "Create", &format!("Pod {name}"), Some(&error));
             }
             Err(error)
         }
@@ -270,9 +270,9 @@ async fn delete(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
     let meta = &pod.metadata;
     let what = format!("Pod {}", meta.name);
     match gone(context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await) {
-        Ok(()) => tell(context, owner, "Delete", &what, None),
+        Ok(()) => record_event(context, owner, "Delete", &what, None),
         Err(error) => {
-            tell(context, owner, "Delete", &what, Some(&error));
+            record_event(context, owner, "Delete", &what, Some(&error));
             return Err(error);
         }
     }
@@ -292,12 +292,18 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
         match context.client().create::<Value>(PERSISTENT_VOLUME_CLAIMS, namespace, &body).await {
             Ok(_) => {
                 let message = format!("Create {what} in StatefulSet {} success", set.metadata.name);
-                owner.tell(context, EventType::Normal, "SuccessfulCreate", message);
+                owner.record_event(context, EventType::Normal, "SuccessfulCreate", message);
                 seen(|| context.claims.get(namespace, &name).is_some()).await;
             }
             Err(error) if error.is_already_exists() => {}
             Err(error) => {
-                tell(context, owner, "Create", &format!("Claim {name} for Pod {}-{number}", set.metadata.name), Some(&error));
+                record_event(
+                    context,
+                    owner,
+                    "Create",
+                    &format!("Claim {name} for Pod {}-{number}", set.metadata.name),
+                    Some(&error),
+                );
                 return Err(error);
             }
         }
@@ -321,12 +327,12 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, \
                  the retention policy is ignored for this claim"
             );
-            owner.tell(context, EventType::Warning, "ConflictingController", message);
+            owner.record_event(context, EventType::Warning, "ConflictingController", message);
         }
         let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
         // A claim that a deleted set has just orphaned would go with it after all.
         let is_orphan = claim.metadata.controller().is_none();
-        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !owner.stands(context).await? {
+        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !owner.is_live(context).await? {
             return Ok(());
         }
         let version = &claim.metadata.resource_version;

@@ -1,7 +1,7 @@
-//! Which of a StatefulSet's pods come and go, and in which order. Pure.
+//! Decides which of a StatefulSet's pods to create and delete, and in which order. No I/O.
 //!
-//! Invariant: where pods are managed in order, nothing happens to one before all below it are available, and one goes
-//! only after all above it have gone.
+//! Invariant: with `OrderedReady` pod management, a pod is not changed until all lower ordinals are available, and is deleted
+//! only after all higher ordinals are gone.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The status of a StatefulSet. Pure.
+//! Computes the status of a StatefulSet. No I/O.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! A StatefulSet's plans, claims and status as tables.
+//! Table tests of StatefulSet plans, claims and status, and tests of the controller against the fake API server.
 #![allow(clippy::unwrap_used)]
 
 use super::{plan::*, *};
@@ -287,7 +287,7 @@ async fn pods_that_a_quota_refuses_are_not_tried_by_the_hundred() {
     let path = "/api/v1/namespaces/n/pods";
     let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Forbidden", "message": "exceeded quota", "code": 403});
     let second = std::time::Duration::from_secs(1);
-    let tries = crate::testing::asked_within(&[super::start], [parallel(100)], [(path, refusal)], second, path).await;
+    let tries = crate::testing::requests_within(&[super::start], [parallel(100)], [(path, refusal)], second, path).await;
     assert!((1..50).contains(&tries), "{tries}");
 }
 
@@ -311,7 +311,7 @@ async fn it_is_told_that_a_pod_was_put_right_and_that_its_claim_is_somebody_else
                     the retention policy is ignored for this claim";
     for words in ["Update Pod web-0 in StatefulSet web successful", conflict] {
         let objects = [parallel(1), pod.clone(), claim.clone()];
-        assert!(crate::testing::are_told(&[super::start], objects, words).await, "{words}");
+        assert!(crate::testing::records_event(&[super::start], objects, words).await, "{words}");
     }
 }
 
@@ -337,7 +337,7 @@ fn pod_with_claim(name: &str) -> [Value; 2] {
 
 /// How often a path is asked for while the controller works on these objects.
 async fn asked(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
-    crate::testing::asked_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
+    crate::testing::requests_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
 }
 
 const SET_PATH: &str = "/apis/apps/v1/namespaces/n/statefulsets/web";
@@ -391,8 +391,9 @@ async fn a_set_does_not_go_on_before_it_sees_whom_it_has_given_a_claim() {
     let lagging = vec![("/api/v1/persistentvolumeclaims", crate::testing::frozen(std::slice::from_ref(&claim)))];
     let (objects, moment) = ([claim, pod, parallel(1)], std::time::Duration::from_secs(3));
     let (of_claim, of_pod) = ("/api/v1/namespaces/n/persistentvolumeclaims/data-web-0", "/api/v1/namespaces/n/pods/web-0");
-    for (documents, path, is_asked) in [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)] {
-        let times = crate::testing::asked_within(&[super::start], objects.clone(), documents, moment, path).await;
-        assert_eq!(times > 0, is_asked, "{path}");
+    for (documents, path, is_enabled) in [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)]
+    {
+        let times = crate::testing::requests_within(&[super::start], objects.clone(), documents, moment, path).await;
+        assert_eq!(times > 0, is_enabled, "{path}");
     }
 }

@@ -1,6 +1,6 @@
-//! Binds claims to volumes and keeps both their phases.
+//! The PersistentVolume binder: binds claims to volumes and maintains the phases of both.
 //!
-//! In: claims, volumes, classes. Out: both bound, and events that say what a claim waits for.
+//! Reads claims, volumes and StorageClasses; writes the binding to both objects and records events for pending claims.
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -14,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Claim, Volume,
-    binding::{BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimStep, VolumeStep, claim_step, is_news_for, quantity, volume_step},
+    binding::{BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimStep, VolumeStep, affects_claim, claim_step, quantity, volume_step},
 };
 use crate::{
+    conditional_write::write_status,
     context::context,
     model::Pod,
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
-    written::write_status,
 };
 
 context!(Context reads claims, volumes, storage_classes, pods);
@@ -36,7 +36,7 @@ const AGAIN: Duration = Duration::from_secs(60);
 /// Begins to bind claims.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_binder");
-    run::tell_own(&context.claims, &queue);
+    run::enqueue_changed(&context.claims, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     // A volume may be what a claim was waiting for; thousands may wait for others.
     context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
@@ -47,7 +47,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             let waits = |claim: &&Arc<Claim>| {
                 claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
             };
-            let waiting = claims.iter().filter(waits).filter(|claim| is_news_for(volume, claim, &classes));
+            let waiting = claims.iter().filter(waits).filter(|claim| affects_claim(volume, claim, &classes));
             waiting.for_each(|claim| add.add(claim.metadata.key()));
         }
     });
@@ -121,7 +121,7 @@ fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep,
 /// Begins to keep volumes' phases.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_phase");
-    run::tell_own(&context.volumes, &queue);
+    run::enqueue_changed(&context.volumes, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.claims.on_version(move |claim| {
         let meta = &claim.metadata;

@@ -1,6 +1,6 @@
-//! Which claim gets which volume, and what becomes of either. Pure.
+//! Matches claims with volumes and decides the next step for each. No I/O.
 //!
-//! Invariant: a volume is bound to one claim, both say so, and the volume says so first.
+//! Invariant: a volume is bound to one claim, both objects record the binding, and the volume is written first.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -87,7 +87,7 @@ enum Mismatch {
 }
 
 impl Mismatch {
-    fn words(self, volume: &str) -> String {
+    fn message(self, volume: &str) -> String {
         match self {
             Self::Going => format!("the volume is marked for deletion {volume:?}"),
             Self::Size => "requested PV is too small".to_owned(),
@@ -137,7 +137,7 @@ fn is_free_for(volume: &Volume, claim: &Claim) -> bool {
 
 /// Whether what has become of a volume without a claim is news for a claim that has none: it names the volume, or may get it without
 /// its pod having a node.
-pub fn is_news_for(volume: &Volume, claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
+pub fn affects_claim(volume: &Volume, claim: &Claim, classes: &[Arc<StorageClass>]) -> bool {
     claim.spec.volume_name == volume.metadata.name
         || (claim.spec.volume_name.is_empty() && is_free_for(volume, claim) && !is_late(claim, classes))
 }
@@ -173,8 +173,8 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
     let named = || volumes.iter().find(|volume| volume.metadata.name == claim.spec.volume_name);
     if claim.metadata.annotations.contains_key(BIND_COMPLETED) {
         if claim.spec.volume_name.is_empty() {
-            let words = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
-            return ClaimStep::Lost("ClaimLost", words);
+            let message = "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
+            return ClaimStep::Lost("ClaimLost", message);
         }
         return match named() {
             None => ClaimStep::Lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!"),
@@ -194,8 +194,8 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
         return match mismatch {
             None => ClaimStep::Bind(name.clone()),
             Some(mismatch) => {
-                let words = format!("Cannot bind to requested volume {name:?}: {}", mismatch.words(name));
-                ClaimStep::Warn("VolumeMismatch", words)
+                let message = format!("Cannot bind to requested volume {name:?}: {}", mismatch.message(name));
+                ClaimStep::Warn("VolumeMismatch", message)
             }
         };
     }
@@ -209,8 +209,8 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
         return ClaimStep::Bind(volume.metadata.name.clone());
     }
     if waits {
-        let words = "waiting for first consumer to be created before binding";
-        return ClaimStep::Pending("WaitForFirstConsumer", words.to_owned());
+        let message = "waiting for first consumer to be created before binding";
+        return ClaimStep::Pending("WaitForFirstConsumer", message.to_owned());
     }
     if claim.spec.storage_class_name.is_none()
         && !claim.metadata.annotations.contains_key(CLASS)
@@ -219,8 +219,8 @@ pub fn claim_step(claim: &Claim, volumes: &[Arc<Volume>], classes: &[Arc<Storage
         return ClaimStep::Classify(default.name.clone());
     }
     if name.is_empty() {
-        let words = "no persistent volumes available for this claim and no storage class is set";
-        return ClaimStep::Pending("FailedBinding", words.to_owned());
+        let message = "no persistent volumes available for this claim and no storage class is set";
+        return ClaimStep::Pending("FailedBinding", message.to_owned());
     }
     match class {
         None => ClaimStep::Warn("ProvisioningFailed", format!("storageclass.storage.k8s.io {name:?} not found")),
@@ -258,15 +258,15 @@ fn reclaim(volume: &Volume, policy: &str, is_made: bool) -> VolumeStep {
     match policy {
         _ if !volume.metadata.annotation(MIGRATED_TO).is_empty() => VolumeStep::Keep,
         "Recycle" => {
-            let words = "no volume plugin matched: recycling is not supported".to_owned();
-            VolumeStep::Phase("Failed", Some(("VolumeFailedRecycle", words)))
+            let message = "no volume plugin matched: recycling is not supported".to_owned();
+            VolumeStep::Phase("Failed", Some(("VolumeFailedRecycle", message)))
         }
         // Whoever made it deletes it, or its driver's controller, which looks for volumes that are released.
         "Delete" if is_made || volume.spec.csi.is_some() => VolumeStep::Keep,
         "Delete" => {
-            let words =
+            let message =
                 format!("error getting deleter volume plugin for volume {:?}: no volume plugin matched", volume.metadata.name);
-            VolumeStep::Phase("Failed", Some(("VolumeFailedDelete", words)))
+            VolumeStep::Phase("Failed", Some(("VolumeFailedDelete", message)))
         }
         _ => VolumeStep::Keep,
     }
@@ -314,12 +314,12 @@ mod tests {
         let (now, late) = (class("Immediate", "x/y"), class("WaitForFirstConsumer", "x/y"));
         let (free, small) = (volume("v", "2Gi", Value::Null), volume("v", "1Gi", Value::Null));
         let waiting = claim(json!({}), json!({}));
-        assert!(is_news_for(&free, &waiting, &now));
-        assert!(!is_news_for(&small, &waiting, &now), "too small");
-        assert!(!is_news_for(&free, &claim(json!({"storageClassName": "slow"}), json!({})), &now));
-        assert!(!is_news_for(&free, &waiting, &late), "the scheduler chooses");
-        assert!(is_news_for(&small, &claim(json!({"volumeName": "v"}), json!({})), &late), "it is told why not");
-        assert!(!is_news_for(&free, &claim(json!({"volumeName": "w"}), json!({})), &now));
+        assert!(affects_claim(&free, &waiting, &now));
+        assert!(!affects_claim(&small, &waiting, &now), "too small");
+        assert!(!affects_claim(&free, &claim(json!({"storageClassName": "slow"}), json!({})), &now));
+        assert!(!affects_claim(&free, &waiting, &late), "the scheduler chooses");
+        assert!(affects_claim(&small, &claim(json!({"volumeName": "v"}), json!({})), &late), "it is told why not");
+        assert!(!affects_claim(&free, &claim(json!({"volumeName": "w"}), json!({})), &now));
     }
 
     #[test]
@@ -347,9 +347,9 @@ mod tests {
 
     #[test]
     fn who_asks_for_a_volume_by_name_is_told_why_he_does_not_get_it() {
-        let words =
+        let message =
             |asked: Value, reference: Value| match claim_step(&claim(asked, json!({})), &[volume("v", "2Gi", reference)], &[]) {
-                ClaimStep::Warn(reason, words) => format!("{reason}: {words}"),
+                ClaimStep::Warn(reason, message) => format!("{reason}: {message}"),
                 other => format!("{other:?}"),
             };
         let cases = [
@@ -361,9 +361,9 @@ mod tests {
         ];
         for (mut asked, wanted) in cases {
             asked["volumeName"] = json!("v");
-            assert_eq!(words(asked, Value::Null), format!("VolumeMismatch: Cannot bind to requested volume \"v\": {wanted}"));
+            assert_eq!(message(asked, Value::Null), format!("VolumeMismatch: Cannot bind to requested volume \"v\": {wanted}"));
         }
-        let taken = words(json!({"volumeName": "v"}), reference("x"));
+        let taken = message(json!({"volumeName": "v"}), reference("x"));
         assert_eq!(taken, "FailedBinding: volume \"v\" already bound to a different claim.");
     }
 

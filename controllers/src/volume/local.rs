@@ -1,7 +1,7 @@
-//! Volumes that are folders of nodes: made once a claim's pod has a node, deleted with the claim.
+//! The local provisioner: a volume is a directory on a node, created once the claim's pod has a node and deleted with the claim.
 //!
-//! In: claims that wait for this provisioner, and its volumes that were released. Out: volumes, and folders, which the nodes'
-//! kubelets make and take away.
+//! Reads claims that wait for this provisioner, and its released volumes. Creates and deletes PersistentVolumes, and calls the
+//! node's kubelet to create and remove the directories.
 //! <https://kubernetes.io/docs/concepts/storage/dynamic-provisioning/>
 
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use super::{
     protection::{protect, write},
 };
 use crate::{
+    conditional_write::{only_version, write_status},
     context::context,
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Reconciled, gone, seen},
-    written::{only_version, write_status},
 };
 
 context!(Context reads claims, volumes, storage_classes, nodes);
@@ -45,14 +45,14 @@ const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
 /// Begins to make volumes.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_provisioner");
-    run::tell_own(&context.claims, &queue);
+    run::enqueue_changed(&context.claims, &queue);
     run::controller(context, &queue, "local_volume_provisioner", cancel, reconcile_claim)
 }
 
 /// Begins to delete them.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
-    run::tell_own(&context.volumes, &queue);
+    run::enqueue_changed(&context.volumes, &queue);
     let (all, add) = (Arc::clone(context), Arc::clone(&queue));
     context.claims.on_version(move |claim| {
         all.volumes.for_claim(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
@@ -64,10 +64,10 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value, String> {
     let (meta, spec) = (&claim.metadata, &claim.spec);
     if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str())) {
-        return Err(format!("a folder of a node cannot be mounted {mode}, only {}", ACCESS_MODES.join(" or ")));
+        return Err(format!("a local directory cannot be mounted {mode}, only {}", ACCESS_MODES.join(" or ")));
     }
     if spec.volume_mode == "Block" {
-        return Err("a folder of a node is no block device: volumeMode must be Filesystem".to_owned());
+        return Err("a local directory is not a block device: volumeMode must be Filesystem".to_owned());
     }
     if spec.selector.is_some() {
         return Err("claim Selector is not supported".to_owned());
@@ -134,7 +134,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         tell(EventType::Warning, "ProvisioningFailed", words);
     };
     if !meta.annotations.contains_key(SELECTED_NODE) {
-        fail("a folder lies on the node of the pod that uses it: the class needs volumeBindingMode WaitForFirstConsumer");
+        fail("a local directory is created on the pod's node: the StorageClass needs volumeBindingMode WaitForFirstConsumer");
         return Ok(None);
     }
     let node = context.nodes.get("", meta.annotation(SELECTED_NODE));
@@ -150,7 +150,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
     };
     tell(EventType::Normal, "Provisioning", format!("External provisioner is provisioning volume for claim \"{key}\""));
-    let path = match make_folder(&context, &node.metadata.name, &name).await {
+    let path = match create_directory(&context, &node.metadata.name, &name).await {
         Ok(path) => path,
         Err(error) => {
             fail(&error.to_string());
@@ -182,15 +182,15 @@ async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
 }
 
 /// Has a node's kubelet make the folder of a volume; returns where it is.
-async fn make_folder(context: &Context, node: &str, volume: &str) -> Result<Value, Error> {
-    let path = folder(node, volume);
+async fn create_directory(context: &Context, node: &str, volume: &str) -> Result<Value, Error> {
+    let path = directory_url(node, volume);
     let answer = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
     let made: Value = serde_json::from_slice(&answer).map_err(|error| Error::Decode { path, message: error.to_string() })?;
     Ok(made["path"].clone())
 }
 
 /// Where a node's kubelet makes and takes away the folder of a volume.
-fn folder(node: &str, volume: &str) -> String {
+fn directory_url(node: &str, volume: &str) -> String {
     format!("/api/v1/nodes/{node}/proxy/localVolumes/{volume}")
 }
 
@@ -202,7 +202,7 @@ enum Step {
     /// It was released and is not to be kept.
     Delete,
     /// It is being deleted and nobody uses it: its folder goes first, unless it is to be kept.
-    TakeAway { folder: bool },
+    TakeAway { directory_url: bool },
 }
 
 fn step(volume: &Volume) -> Step {
@@ -211,7 +211,7 @@ fn step(volume: &Volume) -> Step {
     match meta.is_deleted() {
         _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
         false if is_passing && phase == "Released" => Step::Delete,
-        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => Step::TakeAway { folder: is_passing },
+        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => Step::TakeAway { directory_url: is_passing },
         _ => Step::Keep,
     }
 }
@@ -234,24 +234,24 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
             let options = only_version(&meta.uid, &meta.resource_version);
             gone(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
         }
-        Step::TakeAway { folder } => {
-            if folder {
-                take_away(&context, &volume).await?;
+        Step::TakeAway { directory_url } => {
+            if directory_url {
+                delete_directory(&context, &volume).await?;
             }
             write(&context, PERSISTENT_VOLUMES, meta, protect(meta, FINALIZER, false)).await.map(|()| None)
         }
     }
 }
 
-async fn take_away(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
+async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
     let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE));
     if context.nodes.get("", node).is_none() {
         // A node that has left the cluster has taken its folders along.
         return Ok(());
     }
-    let asked = context.client().request(Method::DELETE, folder(node, &meta.name), "", Bytes::new()).await;
+    let asked = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;
     asked.map(drop).inspect_err(|error| {
-        let words = format!("the folder on node {node} stays until the node can be asked: {error}");
+        let words = format!("cannot delete the directory on node {node}, will retry: {error}");
         context.recorder.by("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUMES),
             EventType::Warning,
@@ -290,7 +290,7 @@ mod tests {
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
                 "metadata": {"name": "c", "namespace": "n", "uid": "new"}});
             let time = std::time::Duration::from_secs(1);
-            testing::asked_within(&[start_volumes], [volume, claim], [], time, "/api/v1/persistentvolumes/v").await > 0
+            testing::requests_within(&[start_volumes], [volume, claim], [], time, "/api/v1/persistentvolumes/v").await > 0
         };
         assert!(is_deleted(json!({"namespace": "n", "name": "c", "uid": "old"})).await);
         assert!(!is_deleted(json!({"namespace": "n", "name": "c", "uid": "new"})).await);
@@ -358,8 +358,8 @@ mod tests {
         assert_eq!(step(&volume("Released", "Retain", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", true)), Step::Keep, "its claim still has it");
-        assert_eq!(step(&volume("Released", "Delete", true)), Step::TakeAway { folder: true });
-        assert_eq!(step(&volume("Released", "Retain", true)), Step::TakeAway { folder: false });
+        assert_eq!(step(&volume("Released", "Delete", true)), Step::TakeAway { directory_url: true });
+        assert_eq!(step(&volume("Released", "Retain", true)), Step::TakeAway { directory_url: false });
         let mut others = volume("Released", "Delete", false);
         others.metadata.annotations.clear();
         assert_eq!(step(&others), Step::Keep);

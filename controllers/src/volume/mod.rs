@@ -1,8 +1,8 @@
-//! Volumes, the claims on them, and classes of storage.
+//! Controllers for PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 //!
-//! In: volumes, claims, classes, pods. Out: claims bound to volumes, and both kept while they are in use. Which gets
-//! which is decided in [`binding`], deeds are in [`binder`]; [`protection`] keeps what is used, [`local`] makes
-//! volumes of nodes' folders, and [`attachment`] brings those of storage drivers to nodes.
+//! They read volumes, claims, classes and pods. [`binding`] matches claims with volumes and [`binder`] applies the result;
+//! [`protection`] blocks the deletion of objects in use; [`local`] provisions volumes as directories on nodes; and
+//! [`attachment`] attaches CSI volumes to nodes.
 
 pub mod attachment;
 pub mod binder;

@@ -1,5 +1,5 @@
-//! Claims, volumes and classes of attributes that are in use stay until they are not; and claims are made for pods that ask for
-//! their own.
+//! Protection finalizers for claims, volumes and VolumeAttributesClasses that are in use, and the controller that creates the
+//! claims of generic ephemeral volumes.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#storage-object-in-use-protection>
 
@@ -140,7 +140,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 /// Begins to protect volumes.
 pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pv_protection");
-    run::tell_own(&context.volumes, &queue);
+    run::enqueue_changed(&context.volumes, &queue);
     run::controller(context, &queue, "pv_protection", cancel, |context, key| async move {
         let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
         let in_use = volume.status["phase"] == "Bound";
@@ -151,7 +151,7 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 /// Begins to protect classes of attributes.
 pub fn start_classes(context: &Arc<ClassContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("volumeattributesclass_protection");
-    run::tell_own(&context.attributes_classes, &queue);
+    run::enqueue_changed(&context.attributes_classes, &queue);
     let add = Arc::clone(&queue);
     context.claims.on_version(move |claim| classes_of_claim(claim).for_each(|class| add.add(ObjectKey::new("", class))));
     let add = Arc::clone(&queue);
@@ -270,7 +270,7 @@ mod tests {
             let pods = [("/api/v1/namespaces/n/pods", json!({"metadata": {}, "items": [unreadable, pod]}))];
             let claim = [claim.clone()];
             let path = "/api/v1/namespaces/n/persistentvolumeclaims/c";
-            testing::asked_within(&[start_claims], claim, pods, Duration::from_secs(1), path).await
+            testing::requests_within(&[start_claims], claim, pods, Duration::from_secs(1), path).await
         };
         assert_eq!(written("x").await, 0);
         assert_eq!(written("").await, 1);
@@ -316,7 +316,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pod_is_told_that_a_claim_is_not_its_own() {
         let words = "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
-        assert!(testing::are_told(&[start_ephemeral], pod_made_anew(), words).await);
+        assert!(testing::records_event(&[start_ephemeral], pod_made_anew(), words).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! What a pod shows about its revision: how long it has been healthy, or why it has failed. Pure.
+//! Derives a revision's health from its pods: how long a pod has been healthy, or why it has failed. No I/O.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! The annotations of a ReplicaSet that record how its revision has behaved. They are never removed. Pure.
+//! The ReplicaSet annotations that record the health history of its revision. They are never removed. No I/O.
 
 use std::sync::Arc;
 

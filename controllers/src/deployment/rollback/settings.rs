@@ -1,4 +1,4 @@
-//! The annotations of a Deployment that configure automatic rollback. Pure.
+//! Parses the Deployment annotations that configure automatic rollback. No I/O.
 
 use crate::model::Meta;
 

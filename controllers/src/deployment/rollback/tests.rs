@@ -1,4 +1,4 @@
-//! Decisions of automatic rollback. The current time is second 1000, and the stabilization time 60 seconds.
+//! Tests of automatic rollback decisions. The current time is second 1000, and the stabilization time is 60 seconds.
 
 #![allow(clippy::unwrap_used)]
 

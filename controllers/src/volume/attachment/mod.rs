@@ -1,11 +1,12 @@
-//! Which volumes of storage drivers are attached to which nodes. Pure; deeds are in [`act`].
+//! The attach/detach controller: decides which CSI volumes are attached to which nodes. No I/O; [`sync`] makes the API calls.
 //!
-//! In: the volumes that a node's pods use, VolumeAttachments, and what the node says that it has in use. Out: attachments to be
-//! made, which the driver then fulfils, and those to be taken back.
-//! Invariant: a volume that a living node uses stays attached to it, and one for a single node is attached to one.
-//! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>, <https://kubernetes-csi.github.io/docs/external-attacher.html>
+//! The inputs are the volumes of a node's pods, the VolumeAttachments and the node's `volumesInUse`. The outputs are the
+//! attachments to create, which the driver then fulfils, and those to delete.
+//! Invariant: a volume in use on a live node stays attached to it, and a single-node volume is attached to at most one node.
+//! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
+//! <https://kubernetes-csi.github.io/docs/external-attacher.html>
 
-mod act;
+mod sync;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use std::{
 use kontiki_api::attachment::{is_attachment_name, volume_name};
 use serde::Deserialize;
 
-pub use self::act::start;
+pub use self::sync::start;
 use super::Volume;
 use crate::{
     model::{ContainerStatus, Meta, Pod, objects},

@@ -1,4 +1,4 @@
-//! Who gets a volume, and when it is taken back.
+//! Tests of which node a volume is attached to, and when it is detached.
 
 #![allow(clippy::unwrap_used)]
 use kontiki_api::attachment::attachment_name;

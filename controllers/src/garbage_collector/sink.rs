@@ -1,4 +1,4 @@
-//! What the collector hears of a kind that no controller follows as a whole. Nothing is kept but what the graph keeps.
+//! Feeds the ownership graph from a watch of a kind that no shared informer covers in full. Only the graph stores anything.
 
 use std::{collections::HashSet, sync::Weak};
 
@@ -10,7 +10,7 @@ use super::Collector;
 use crate::model::Meta;
 
 /// Passes objects of one kind on to the graph.
-pub struct Ear {
+pub struct GraphSink {
     collector: Weak<Collector>,
     key: std::sync::Arc<ResourceKey>,
     /// Whether a list has begun before: from then on the graph may know objects that the next list lacks.
@@ -20,14 +20,14 @@ pub struct Ear {
     synced: watch::Sender<bool>,
 }
 
-impl Ear {
+impl GraphSink {
     /// One for a kind; `synced` becomes true with the first whole list.
     pub fn new(collector: Weak<Collector>, key: ResourceKey, synced: watch::Sender<bool>) -> Self {
         Self { collector, key: key.into(), has_begun: false, listed: None, synced }
     }
 }
 
-impl Sink for Ear {
+impl Sink for GraphSink {
     fn begin_list(&mut self) {
         self.listed = self.has_begun.then(HashSet::new);
         self.has_begun = true;
@@ -39,7 +39,7 @@ impl Sink for Ear {
             listed.insert(meta.uid.clone());
         }
         if let Some(collector) = self.collector.upgrade() {
-            collector.hear(&self.key, |graph| graph.put(&self.key, &meta));
+            collector.apply_change(&self.key, |graph| graph.put(&self.key, &meta));
         }
         Ok(meta.resource_version)
     }
@@ -47,15 +47,15 @@ impl Sink for Ear {
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
         let meta: Meta = metadata::of(object)?;
         if let Some(collector) = self.collector.upgrade() {
-            collector.hear(&self.key, |graph| graph.bury(&self.key, &meta.uid));
-            collector.context.departures.tell(&self.key, &meta);
+            collector.apply_change(&self.key, |graph| graph.mark_deleted(&self.key, &meta.uid));
+            collector.context.deletions.notify(&self.key, &meta);
         }
         Ok(meta.resource_version)
     }
 
     fn end_list(&mut self) {
         if let (Some(listed), Some(collector)) = (self.listed.take(), self.collector.upgrade()) {
-            collector.hear(&self.key, |graph| graph.keep_only(&self.key, &listed));
+            collector.apply_change(&self.key, |graph| graph.keep_only(&self.key, &listed));
         }
         self.synced.send_replace(true);
     }

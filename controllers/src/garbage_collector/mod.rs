@@ -1,11 +1,11 @@
-//! Garbage collection: dependents go with their owners.
+//! The garbage collector: deletes dependents whose owners are gone.
 //!
-//! In: owner references and finalizers of every kind that is served, custom ones included. Out: deletions, references
-//! removed, and finalizers taken off once a foreground deletion or an orphaning is done. Decisions are in [`graph`].
+//! Reads the owner references and finalizers of every served kind, including custom resources. Deletes objects, removes owner
+//! references, and removes the finalizer when foreground deletion or orphaning is complete. [`graph`] makes the decisions.
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>
 
-mod ear;
 pub mod graph;
+mod sink;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,17 +27,17 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    ear::Ear,
     graph::{FOREGROUND, Graph, Node, ORPHAN, Owner, Verdict},
+    sink::GraphSink,
 };
 use crate::{
+    conditional_write::only_version,
     context::BaseContext,
     discovery::{self, Served},
     model::{Bare, OwnerReference},
     pod_control::reference,
     run::{self, Queue, Reconciled, gone},
-    shared::Followed,
-    written::only_version,
+    shared_informer::AnyInformer,
 };
 
 /// How often the kinds that others add are looked for.
@@ -50,7 +50,7 @@ const LISTED: Duration = Duration::from_secs(30);
 const SWEEP: Duration = Duration::from_secs(60);
 
 /// What follows a kind that no controller follows as a whole, until it is not served any more.
-struct Follower {
+struct Monitor {
     synced: watch::Receiver<bool>,
     token: CancellationToken,
 }
@@ -60,10 +60,10 @@ struct Collector {
     graph: Mutex<Graph>,
     /// Kinds that are served, by group and kind.
     kinds: Mutex<HashMap<(String, String), ResourceKey>>,
-    followers: Mutex<HashMap<ResourceKey, Follower>>,
+    monitors: Mutex<HashMap<ResourceKey, Monitor>>,
     queue: Queue,
     /// Definitions or API services have changed.
-    news: Notify,
+    api_changed: Notify,
     /// The kinds that others add are followed.
     discovered: Notify,
 }
@@ -81,9 +81,9 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
         context: Arc::clone(context),
         graph: Mutex::default(),
         kinds: Mutex::default(),
-        followers: Mutex::default(),
+        monitors: Mutex::default(),
         queue: run::queue("garbage_collector"),
-        news: Notify::new(),
+        api_changed: Notify::new(),
         discovered: Notify::new(),
     });
     let own: Vec<_> = context.informers.all().into_iter().filter(|kind| kind.is_whole()).collect();
@@ -113,15 +113,15 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
 }
 
 impl Collector {
-    fn listen(self: &Arc<Self>, kind: &dyn Followed) {
+    fn listen(self: &Arc<Self>, kind: &dyn AnyInformer) {
         let (collector, key) = (Arc::downgrade(self), Arc::new(kind.key()));
         self.note_kind(*key);
         kind.on_meta(Box::new(move |old, new| {
             let Some(collector) = collector.upgrade() else { return };
             // The same name may come back as another object.
             let gone = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
-            gone.into_iter().for_each(|gone| collector.context.departures.tell(&key, gone));
-            collector.hear(&key, |graph| {
+            gone.into_iter().for_each(|gone| collector.context.deletions.notify(&key, gone));
+            collector.apply_change(&key, |graph| {
                 let mut touched = gone.map(|old| graph.remove(&old.uid)).unwrap_or_default();
                 touched.extend(new.into_iter().flat_map(|new| graph.put(&key, new)));
                 touched
@@ -134,11 +134,11 @@ impl Collector {
     }
 
     /// Changes the graph by what was heard of a kind; what that touches is looked at.
-    fn hear(&self, key: &ResourceKey, change: impl FnOnce(&mut Graph) -> Vec<String>) {
+    fn apply_change(&self, key: &ResourceKey, change: impl FnOnce(&mut Graph) -> Vec<String>) {
         let touched = change(&mut self.graph.lock());
         touched.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
         if [CUSTOM_RESOURCE_DEFINITIONS, API_SERVICES].contains(key) {
-            self.news.notify_one();
+            self.api_changed.notify_one();
         }
     }
 
@@ -152,10 +152,10 @@ impl Collector {
             }
             self.note_kind(kind);
             let (sender, synced) = watch::channel(false);
-            let ear = Ear::new(Arc::downgrade(self), kind, sender);
+            let sink = GraphSink::new(Arc::downgrade(self), kind, sender);
             let token = cancel.child_token();
-            follow::start(self.context.client().clone(), kind, ReflectorOptions::default(), ear, token.clone());
-            self.followers.lock().insert(kind, Follower { synced, token });
+            follow::start(self.context.client().clone(), kind, ReflectorOptions::default(), sink, token.clone());
+            self.monitors.lock().insert(kind, Monitor { synced, token });
             any = true;
         }
         any
@@ -164,14 +164,14 @@ impl Collector {
     /// Waits for all kinds, custom ones too: an owner that is let go before its dependents are known takes its orphans along.
     async fn synced(&self) {
         if tokio::time::timeout(LISTED, self.discovered.notified()).await.is_err() {
-            tracing::warn!("collecting garbage although custom kinds could not be found out");
+            tracing::warn!("starting garbage collection although discovery of custom resources has not succeeded");
         }
-        let lists: Vec<_> = self.followers.lock().values().map(|follower| follower.synced.clone()).collect();
+        let lists: Vec<_> = self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
         // One that is gone is waited for no longer.
         let all =
             futures::future::join_all(lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)));
         if tokio::time::timeout(LISTED, all).await.is_err() {
-            tracing::warn!("collecting garbage although not every kind could be listed");
+            tracing::warn!("starting garbage collection although some resources have not synced");
         }
     }
 
@@ -191,21 +191,21 @@ impl Collector {
                     // After those that are gone were forgotten: some come back in another version.
                     if self.follow(&found, &[], cancel) {
                         // Whose owner is of such a kind was left alone as long as nobody could say where it is.
-                        self.look_again();
+                        self.requeue_all();
                     }
                     self.discovered.notify_one();
                 }
-                Err(error) => tracing::debug!(%error, "kinds cannot be found out"),
+                Err(error) => tracing::debug!(%error, "API discovery failed"),
             }
-            let _ = tokio::time::timeout(DISCOVERY, self.news.notified()).await;
+            let _ = tokio::time::timeout(DISCOVERY, self.api_changed.notified()).await;
             // A definition changes several times before it is served.
             tokio::time::sleep(SETTLE).await;
         }
     }
 
     fn forget(&self, key: ResourceKey) {
-        if let Some(follower) = self.followers.lock().remove(&key) {
-            follower.token.cancel();
+        if let Some(monitor) = self.monitors.lock().remove(&key) {
+            monitor.token.cancel();
         }
         // It may be followed in another version by now.
         self.kinds.lock().retain(|_, known| *known != key);
@@ -215,11 +215,11 @@ impl Collector {
     async fn sweep(&self) {
         loop {
             tokio::time::sleep(SWEEP).await;
-            self.look_again();
+            self.requeue_all();
         }
     }
 
-    fn look_again(&self) {
+    fn requeue_all(&self) {
         let concerned = self.graph.lock().concerned();
         concerned.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
     }
@@ -236,7 +236,7 @@ impl Collector {
                 owners.push(self.state_of(owner, &node).await?);
             }
         }
-        let verdict = self.graph.lock().judge(uid, &owners);
+        let verdict = self.graph.lock().decide(uid, &owners);
         match verdict {
             Verdict::Keep => Ok(()),
             Verdict::Press(uids) => {
@@ -367,7 +367,7 @@ mod tests {
         ];
         let path = "/api/v1/namespaces/n/configmaps/owner";
         for (time, is_let_go) in [(LISTED / 2, false), (LISTED * 2, true)] {
-            let asked = testing::asked_within(&[start], [owner.clone()], documents.clone(), time, path).await;
+            let asked = testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path).await;
             assert_eq!(asked > 0, is_let_go, "within {time:?}");
         }
     }

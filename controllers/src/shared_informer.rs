@@ -1,6 +1,6 @@
-//! One reflector for all controllers that look at a kind.
+//! A shared informer: one reflector and cache for all controllers that read a kind.
 //!
-//! Controllers say what they want to be told of before anything is followed; then it begins once.
+//! Controllers register their event handlers first; the informer is then started once.
 
 use std::{ops::Deref, sync::Arc};
 
@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 use crate::model::{Meta, Object};
 
 type Listener<T> = Box<dyn Fn(&Change<T>) + Send + Sync>;
-/// Told of the metadata before and after each change.
+/// Receives the metadata before and after each change.
 pub type MetaListener = Box<dyn Fn(Option<&Meta>, Option<&Meta>) + Send + Sync>;
 
-/// What has not begun.
+/// The state of an informer that has not started.
 struct Idle<T> {
     prepared: Prepared<T>,
     listeners: Vec<Listener<T>>,
 }
 
-/// A reflector and those whom it tells.
-pub struct Shared<T> {
+/// A reflector and its event handlers.
+pub struct SharedInformer<T> {
     key: ResourceKey,
     /// Whether it is of all objects of the kind.
     is_whole: bool,
@@ -35,7 +35,7 @@ pub struct Shared<T> {
     idle: Mutex<Option<Idle<T>>>,
 }
 
-impl<T> Deref for Shared<T> {
+impl<T> Deref for SharedInformer<T> {
     type Target = Reflector<T>;
 
     fn deref(&self) -> &Reflector<T> {
@@ -43,15 +43,15 @@ impl<T> Deref for Shared<T> {
     }
 }
 
-impl<T: Object + DeserializeOwned> Shared<T> {
-    /// A reflector of some objects of a kind, found by the words of an index.
+impl<T: Object + DeserializeOwned> SharedInformer<T> {
+    /// An informer for the objects that `options` selects, with a cache indexed by `index`.
     pub fn with(client: &Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> Self {
         let is_whole = options == ReflectorOptions::default();
         let (reflector, prepared) = Reflector::prepare(client.clone(), key, options, index);
         Self { key, is_whole, reflector, idle: Mutex::new(Some(Idle { prepared, listeners: Vec::new() })) }
     }
 
-    /// Calls `listener` after each change; it must not block. Says nothing once following has begun.
+    /// Calls `listener` after each change; it must not block. Has no effect once the informer has started.
     pub fn on_change(&self, listener: impl Fn(&Change<T>) + Send + Sync + 'static) {
         if let Some(idle) = self.idle.lock().as_mut() {
             idle.listeners.push(Box::new(listener));
@@ -65,37 +65,37 @@ impl<T: Object + DeserializeOwned> Shared<T> {
 }
 
 /// The change events of an informer, without access to its cache, which may not have synced.
-pub struct Events<T>(Arc<Shared<T>>);
+pub struct Events<T>(Arc<SharedInformer<T>>);
 
 impl<T> Events<T> {
     /// Hides the cache of `informer`.
-    pub fn new(informer: Arc<Shared<T>>) -> Self {
+    pub fn new(informer: Arc<SharedInformer<T>>) -> Self {
         Self(informer)
     }
 }
 
 impl<T: Object + DeserializeOwned> Events<T> {
-    /// See [`Shared::on_change`].
+    /// See [`SharedInformer::on_change`].
     pub fn on_change(&self, listener: impl Fn(&Change<T>) + Send + Sync + 'static) {
         self.0.on_change(listener);
     }
 }
 
-/// A shared reflector of whatever kind.
-pub trait Followed: Send + Sync {
+/// A shared informer of any kind, without access to its cache.
+pub trait AnyInformer: Send + Sync {
     /// Which kind.
     fn key(&self) -> ResourceKey;
-    /// Whether all objects of the kind are followed.
+    /// Whether all objects of the kind are watched.
     fn is_whole(&self) -> bool;
-    /// Calls `listener` with each change of whatever all objects have.
+    /// Calls `listener` with the metadata of each changed object.
     fn on_meta(&self, listener: MetaListener);
-    /// Begins to follow.
+    /// Starts to list and watch.
     fn start(&self, cancel: CancellationToken);
-    /// Waits until the first list is there.
+    /// Waits until the cache holds the initial list.
     fn synced(&self) -> BoxFuture<'_, ()>;
 }
 
-impl<T: Object + DeserializeOwned> Followed for Shared<T> {
+impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
     fn key(&self) -> ResourceKey {
         self.key
     }

@@ -1,4 +1,4 @@
-//! What is remembered of Jobs between looks: their failures, and what was written that the picture may not show yet.
+//! Per-Job state kept between syncs: failures for the backoff, and the last write, which the cache may not reflect yet.
 
 use std::collections::HashMap;
 
@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::backoff::Failures;
-use crate::{model::Meta, unseen::PATIENCE};
+use crate::{expectations, model::Meta};
 
 /// All that is remembered.
 #[derive(Default)]
-pub struct Memory(Mutex<HashMap<ObjectKey, Known>>);
+pub struct JobStates(Mutex<HashMap<ObjectKey, JobState>>);
 
 /// What is remembered of one Job.
 #[derive(Default)]
-struct Known {
+struct JobState {
     uid: String,
     failures: Failures,
     /// The version that was written last.
@@ -28,15 +28,15 @@ fn number(version: &str) -> u64 {
     version.parse().unwrap_or(0)
 }
 
-impl Memory {
+impl JobStates {
     /// One that was made anew under the same name inherits nothing.
-    fn with<T>(&self, job: &Meta, look: impl FnOnce(&mut Known) -> T) -> T {
+    fn with<T>(&self, job: &Meta, observed: impl FnOnce(&mut JobState) -> T) -> T {
         let mut all = self.0.lock();
         let known = all.entry(job.key()).or_default();
         if known.uid != job.uid {
-            *known = Known { uid: job.uid.clone(), ..Known::default() };
+            *known = JobState { uid: job.uid.clone(), ..JobState::default() };
         }
-        look(known)
+        observed(known)
     }
 
     /// Forgets a Job.
@@ -54,7 +54,7 @@ impl Memory {
         self.with(job, |known| {
             known.version = number(version);
             known.failures = failures;
-            known.until = Some(Instant::now() + PATIENCE);
+            known.until = Some(Instant::now() + expectations::TIMEOUT);
         });
     }
 

@@ -1,4 +1,4 @@
-//! Carrying out what was decided for a Job.
+//! The Job sync loop: applies a Job's plan through the API, and removes the tracking finalizer from orphaned pods.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,18 +12,18 @@ use tokio_util::sync::CancellationToken;
 use super::{
     COMPLETION_INDEX, Job, JobStatus, TRACKING,
     backoff::{INDEX_FAILURES, INDEX_IGNORED_FAILURES},
-    memory::Memory,
-    plan::{self, Plan, Seat},
+    plan::{self, NewPod, Plan},
+    state::JobStates,
     status::settle,
 };
 use crate::{
+    conditional_write::write_status,
     indexers,
     job::Context,
     metrics,
     model::Pod,
     pod_control::{self, Owner, from_template},
     run::{self, Reconciled, gone, seen},
-    written::write_status,
 };
 
 /// Longest prefix from which the server makes a name.
@@ -33,26 +33,26 @@ const SOON: Duration = Duration::from_secs(1);
 
 pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("job");
-    run::tell_own(&context.jobs, &queue);
+    run::enqueue_changed(&context.jobs, &queue);
     let adopting = Arc::clone(context);
-    run::tell_owner(&context.pods, &queue, "Job", move |pod| {
+    run::enqueue_owner(&context.pods, &queue, "Job", move |pod| {
         let jobs = adopting.jobs.in_namespace(&pod.namespace);
         let selects = |job: &&Arc<Job>| job.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
         jobs.iter().filter(selects).map(|job| job.metadata.key()).collect()
     });
-    let (context, memory) = (Arc::clone(context), Arc::new(Memory::default()));
+    let (context, memory) = (Arc::clone(context), Arc::new(JobStates::default()));
     Box::pin(async move {
         run::run(queue, "job", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
     })
 }
 
-async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey) -> Reconciled {
     let job = context.jobs.get(&key.namespace, &key.name).filter(|job| job.ended().is_none() && !job.is_foreign());
     let Some((job, selector)) = job.as_ref().and_then(|job| Some((job, job.spec.selector.as_ref()?))) else {
         memory.forget(&key);
         return Ok(None);
     };
-    if memory.is_ahead_of(&job.metadata) || context.unseen.wait_of(&job.metadata).is_some() {
+    if memory.is_ahead_of(&job.metadata) || context.expectations.wait_of(&job.metadata).is_some() {
         return Ok(Some(SOON));
     }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
@@ -61,7 +61,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
         selector.matches(&pod.metadata.labels)
     });
     let adopted = !claim.adopt.is_empty();
-    let pods = pod_control::enact(&context, owner, PODS, claim, &[TRACKING]).await?;
+    let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[TRACKING]).await?;
     if adopted {
         sync.succeed();
         // The next look sees them with their finalizers.
@@ -78,7 +78,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     memory.wrote(&job.metadata, &version, plan.failures);
     if let Some(suspended) = plan.turned {
         let (reason, message) = if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
-        owner.tell(&context, EventType::Normal, reason, message);
+        owner.record_event(&context, EventType::Normal, reason, message);
     }
     let released = release(&context, &plan.release).await;
     let before = status.clone();
@@ -95,7 +95,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -
     let had = &job.status;
     metrics::job_pods_finished(job.spec.is_indexed(), more(status.succeeded, had.succeeded), more(status.failed, had.failed));
     if ended {
-        tell_end(&context, job, owner, &plan, &status);
+        record_finished(&context, job, owner, &plan, &status);
     }
     managed?;
     sync.succeed();
@@ -123,18 +123,18 @@ async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, v
     Ok(fresh.unwrap_or_else(|| version.to_owned()))
 }
 
-fn tell_end(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status: &JobStatus) {
+fn record_finished(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status: &JobStatus) {
     let Some(end) = &plan.end else { return };
     metrics::job_finished(job.spec.is_indexed(), end.success, &end.reason);
     if !end.success {
-        owner.tell(context, EventType::Warning, &end.reason, end.message.clone());
+        owner.record_event(context, EventType::Warning, &end.reason, end.message.clone());
         return;
     }
     if job.spec.completions.is_some_and(|completions| status.succeeded > completions) {
         let message = "Too many succeeded pods running after completion count reached";
-        owner.tell(context, EventType::Warning, "TooManySucceededPods", message);
+        owner.record_event(context, EventType::Warning, "TooManySucceededPods", message);
     }
-    owner.tell(context, EventType::Normal, "Completed", "Job completed");
+    owner.record_event(context, EventType::Normal, "Completed", "Job completed");
 }
 
 /// Creates and deletes; says how many pods came to be, and how many stay because their finalizers do.
@@ -154,7 +154,7 @@ async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> 
 }
 
 /// A pod of the Job.
-pub(super) fn body(job: &Job, owner: Owner<'_>, seat: Seat) -> Value {
+pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
     let mut pod = from_template(&job.spec.template, owner);
     let mut finalizers = pod["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
     if !finalizers.iter().any(|finalizer| finalizer == TRACKING) {
@@ -205,7 +205,7 @@ async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
     let one = async |pod: &Arc<Pod>| {
         let meta = &pod.metadata;
         if let Err(error) = untrack(context, pod).await {
-            tracing::debug!(pod = meta.name, %error, "the finalizer stays for now");
+            tracing::debug!(pod = meta.name, %error, "cannot remove the tracking finalizer");
             return None;
         }
         let free = |now: &Pod| now.metadata.uid != meta.uid || !now.metadata.has_finalizer(TRACKING);

@@ -1,4 +1,4 @@
-//! Asking for scales and usage, and carrying out what they call for.
+//! The HorizontalPodAutoscaler sync loop: reads the target's scale and its metrics, and rescales the target.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     HorizontalPodAutoscaler, Metric,
-    behavior::{Bounds, Past, Rules},
+    behavior::{Bounds, History, Rules},
     custom,
     report::{Outcome, Report},
     resource,
@@ -25,7 +25,7 @@ use super::{
 use crate::{
     autoscaler::Context,
     discovery,
-    metrics::autoscaler_looked,
+    metrics::autoscaler_reconciled,
     model::{Pod, conditions},
     run::{self, Reconciled},
     scale::{self, Scale},
@@ -41,7 +41,7 @@ type Memory = Arc<Mutex<HashMap<ObjectKey, Remembered>>>;
 
 #[derive(Default)]
 struct Remembered {
-    past: Past,
+    past: History,
     /// Selects the pods of its target.
     selector: Option<LabelSelector>,
 }
@@ -93,11 +93,11 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
     let (resource, scale) = match scale.await {
         Ok(found) => found,
         Err(error) => {
-            report.tell(EventType::Warning, "FailedGetScale", error.to_string());
+            report.record_event(EventType::Warning, "FailedGetScale", error.to_string());
             let words = format!("the HPA controller was unable to get the target's current scale: {error}");
             report.set("AbleToScale", false, "FailedGetScale", words);
             report.write(None).await?;
-            autoscaler_looked(0, true, began);
+            autoscaler_reconciled(0, true, began);
             return Ok(Some(EVERY));
         }
     };
@@ -119,7 +119,7 @@ async fn reconcile(context: Arc<Context>, memory: Memory, key: ObjectKey) -> Rec
         past.changed(change, now);
     }
     memory.lock().entry(key).or_default().past = past;
-    autoscaler_looked(if scaled { change } else { 0 }, wanted.is_none(), began);
+    autoscaler_reconciled(if scaled { change } else { 0 }, wanted.is_none(), began);
     let outcome = Outcome { current, desired: wanted.filter(|_| scaled || change == 0), metrics, scaled };
     report.write(Some(outcome)).await?;
     Ok(Some(EVERY))
@@ -136,7 +136,7 @@ struct Wanted {
     metrics: Vec<Value>,
 }
 
-async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &mut Past) -> Wanted {
+async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &mut History) -> Wanted {
     let (current, spec) = (scale.spec.replicas, &report.autoscaler.spec);
     let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
     let bound = |replicas: i64, why: &str| Wanted { replicas: Some(replicas), why: why.to_owned(), metrics: Vec::new() };
@@ -162,7 +162,7 @@ async fn decide(report: &mut Report<'_>, memory: &Memory, scale: &Scale, past: &
         Err(unknown) => {
             let (reason, words) = unknown.condition;
             report.set("ScalingActive", false, reason, words);
-            report.tell(EventType::Warning, "FailedComputeMetricsReplicas", unknown.summary);
+            report.record_event(EventType::Warning, "FailedComputeMetricsReplicas", unknown.summary);
             Wanted { metrics: unknown.status, ..Wanted::default() }
         }
     }
@@ -174,13 +174,17 @@ async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, 
     let (namespace, name) = (&autoscaler.metadata.namespace, &autoscaler.spec.scale_target_ref.name);
     match report.context.client().patch::<Value>(resource, namespace, name, Some("scale"), patch).await {
         Ok(_) => {
-            report.tell(EventType::Normal, "SuccessfulRescale", format!("New size: {replicas}; reason: {why}"));
+            report.record_event(EventType::Normal, "SuccessfulRescale", format!("New size: {replicas}; reason: {why}"));
             let words = format!("the HPA controller was able to update the target scale to {replicas}");
             report.set("AbleToScale", true, "SucceededRescale", words);
             true
         }
         Err(error) => {
-            report.tell(EventType::Warning, "FailedRescale", format!("New size: {replicas}; reason: {why}; error: {error}"));
+            report.record_event(
+                EventType::Warning,
+                "FailedRescale",
+                format!("New size: {replicas}; reason: {why}; error: {error}"),
+            );
             let words = format!("the HPA controller was unable to update the target scale: {error}");
             report.set("AbleToScale", false, "FailedUpdateScale", words);
             false
@@ -206,7 +210,7 @@ pub(super) struct Proposal {
 }
 
 /// What metrics are weighed against.
-pub(super) struct Seen<'a> {
+pub(super) struct Observed<'a> {
     /// The API.
     pub client: &'a Client,
     /// The autoscaler.
@@ -248,7 +252,7 @@ fn missing(metric: &Metric) -> String {
 async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<Measured, Unknown> {
     let (context, autoscaler, current) = (report.context, report.autoscaler, scale.spec.replicas);
     let pods = own_pods(report, memory, &autoscaler.metadata.key(), &scale.status.selector)?;
-    let seen = Seen {
+    let seen = Observed {
         client: context.client(),
         autoscaler,
         selector: &scale.status.selector,
@@ -260,9 +264,9 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
     };
     let (mut best, mut first, mut failures, mut status) = (None, None, 0, Vec::new());
     for metric in &autoscaler.spec.metrics {
-        let found = match custom::look(&seen, metric).await {
+        let found = match custom::propose(&seen, metric).await {
             Some(found) => found,
-            None => resource::look(&seen, metric).await,
+            None => resource::propose(&seen, metric).await,
         };
         match found {
             Ok(proposal) => {
@@ -275,7 +279,7 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
                 // Who shows them looks for each where it was asked for.
                 status.push(json!({ "type": "" }));
                 failures += 1;
-                report.tell(EventType::Warning, reason, words.clone());
+                report.record_event(EventType::Warning, reason, words.clone());
                 first.get_or_insert_with(|| (reason, format!("{}: {words}", missing(metric)), words));
             }
         }
@@ -299,7 +303,7 @@ async fn measure(report: &Report<'_>, memory: &Memory, scale: &Scale) -> Result<
 /// The pods of an autoscaler's target. None are its own that another one scales too: each would undo what the other does.
 fn own_pods(report: &Report<'_>, memory: &Memory, key: &ObjectKey, selector: &str) -> Result<Vec<Arc<Pod>>, Unknown> {
     let refuse = |event: &'static str, reason: &'static str, words: String, told: Option<&str>| {
-        report.tell(EventType::Warning, event, words.clone());
+        report.record_event(EventType::Warning, event, words.clone());
         let condition = (reason, told.map_or_else(|| words.clone(), str::to_owned));
         Err(Unknown { condition, summary: words, status: Vec::new() })
     };

@@ -1,4 +1,4 @@
-//! Reading a collection that no reflector follows, without holding all of it.
+//! Paginated listing of a collection that has no informer, without holding all of it in memory.
 
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{Client, Error, ListParams};

@@ -1,6 +1,6 @@
-//! Pods that were made and that the picture does not show yet: a look at their owner would make them again.
+//! Expectations: pods that were created but are not in the informer cache yet. Reconciling their owner would create them again.
 //!
-//! Invariant: a pod is counted before it is asked for, because the picture may hear of it before the answer comes.
+//! Invariant: a pod is counted before its create request is sent, because the watch event can arrive before the response.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -11,8 +11,8 @@ use crate::{context::context, model::Meta};
 
 context!(Context reads pods);
 
-/// What the pictures have not shown after this time they never will.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+/// An expectation expires after this time, on the assumption that its watch event will never arrive.
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Namespace and UID of an owner.
 type OwnerKey = (String, String);
@@ -23,35 +23,35 @@ fn key_of(owner: &Meta) -> OwnerKey {
 
 /// For how many pods each owner waits, and until when.
 #[derive(Default)]
-pub struct Unseen(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
+pub struct Expectations(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
 
-/// A pod that is being asked for; it is not waited for unless it is confirmed.
-pub struct Announced<'a> {
-    unseen: &'a Unseen,
+/// A pod whose create request is in flight. Dropping it without [`Self::confirm`] withdraws the expectation.
+pub struct PendingCreate<'a> {
+    expectations: &'a Expectations,
     owner: &'a Meta,
 }
 
-impl Announced<'_> {
+impl PendingCreate<'_> {
     /// The pod was made.
     pub fn confirm(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Announced<'_> {
+impl Drop for PendingCreate<'_> {
     fn drop(&mut self) {
-        self.unseen.strike(&key_of(self.owner));
+        self.expectations.lower(&key_of(self.owner));
     }
 }
 
-impl Unseen {
-    /// Counts a pod that is about to be asked for.
-    pub fn announce<'a>(&'a self, owner: &'a Meta) -> Announced<'a> {
+impl Expectations {
+    /// Counts a pod that is about to be created.
+    pub fn expect_create<'a>(&'a self, owner: &'a Meta) -> PendingCreate<'a> {
         let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|_, (_, until)| now < *until);
         let count = all.get(&key_of(owner)).map_or(0, |(count, _)| *count);
-        all.insert(key_of(owner), (count + 1, now + PATIENCE));
-        Announced { unseen: self, owner }
+        all.insert(key_of(owner), (count + 1, now + TIMEOUT));
+        PendingCreate { expectations: self, owner }
     }
 
     /// How long an owner has yet to wait at most; `None` where it need not. To be asked before its pods are read.
@@ -60,7 +60,7 @@ impl Unseen {
         until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
     }
 
-    fn strike(&self, owner: &OwnerKey) {
+    fn lower(&self, owner: &OwnerKey) {
         let mut all = self.0.lock();
         let Some((count, _)) = all.get_mut(owner) else { return };
         *count -= 1;
@@ -70,14 +70,14 @@ impl Unseen {
     }
 }
 
-/// Strikes each pod off that the picture comes to show.
+/// Satisfies one expectation of the owner for each pod that appears in the cache.
 pub fn listen(context: &Arc<Context>) {
     let all = Arc::clone(context);
     context.pods.on_change(move |change| {
         let Some(pod) = &change.new else { return };
         let is_new = change.old.as_ref().is_none_or(|old| old.metadata.uid != pod.metadata.uid);
         if is_new && let Some(owner) = pod.metadata.controller() {
-            all.unseen.strike(&(pod.metadata.namespace.clone(), owner.uid.clone()));
+            all.expectations.lower(&(pod.metadata.namespace.clone(), owner.uid.clone()));
         }
     });
 }
@@ -93,7 +93,7 @@ mod tests {
     /// Runs the ReplicaSet and DaemonSet controllers for 30 seconds and counts their requests to `path`.
     async fn requests(objects: [Value; 2], documents: impl IntoIterator<Item = (&'static str, Value)>, path: &str) -> usize {
         let controllers = vec![Controller::new(replica_set::start), Controller::new(daemon_set::start)];
-        testing::paths_asked_within(controllers, objects, documents, Duration::from_secs(30)).await.remove(path).unwrap_or(0)
+        testing::requests_by_path_within(controllers, objects, documents, Duration::from_secs(30)).await.remove(path).unwrap_or(0)
     }
 
     fn set(kind: &str) -> Value {
@@ -133,16 +133,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_owner_waits_for_what_was_made_and_not_for_ever() {
-        let (unseen, owner) = (Unseen::default(), Meta::default());
-        drop(unseen.announce(&owner));
-        assert_eq!(unseen.wait_of(&owner), None, "it was refused");
-        let announced = unseen.announce(&owner);
-        unseen.strike(&key_of(&owner));
-        announced.confirm();
-        assert_eq!(unseen.wait_of(&owner), None, "the watch was faster than the answer");
-        unseen.announce(&owner).confirm();
-        assert_eq!(unseen.wait_of(&owner), Some(PATIENCE));
-        tokio::time::advance(PATIENCE).await;
-        assert_eq!(unseen.wait_of(&owner), None);
+        let (expectations, owner) = (Expectations::default(), Meta::default());
+        drop(expectations.expect_create(&owner));
+        assert_eq!(expectations.wait_of(&owner), None, "it was refused");
+        let pending = expectations.expect_create(&owner);
+        expectations.lower(&key_of(&owner));
+        pending.confirm();
+        assert_eq!(expectations.wait_of(&owner), None, "the watch was faster than the answer");
+        expectations.expect_create(&owner).confirm();
+        assert_eq!(expectations.wait_of(&owner), Some(TIMEOUT));
+        tokio::time::advance(TIMEOUT).await;
+        assert_eq!(expectations.wait_of(&owner), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Writing statuses where something differs, and deleting: only over the version that was looked at.
+//! Status updates and deletes that apply only to the observed resourceVersion. An unchanged status is not written.
 
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};

@@ -1,6 +1,6 @@
-//! Word of objects that are gone, of whatever kind.
+//! Deletion notifications for objects of every kind.
 //!
-//! The garbage collector hears of every kind that is served; who else wants to know of what goes hears it from there.
+//! The garbage collector watches every served kind and publishes deletions here, so other controllers need no watches for them.
 
 use kontiki_api::resources::ResourceKey;
 use parking_lot::RwLock;
@@ -9,18 +9,18 @@ use crate::model::Meta;
 
 type Listener = Box<dyn Fn(&ResourceKey, &Meta) + Send + Sync>;
 
-/// Those who want to know.
+/// The subscribers.
 #[derive(Default)]
-pub struct Departures(RwLock<Vec<Listener>>);
+pub struct Deletions(RwLock<Vec<Listener>>);
 
-impl Departures {
+impl Deletions {
     /// Calls `listener` with whatever goes; it must not block. What went while nobody was connected is not told.
     pub fn listen(&self, listener: impl Fn(&ResourceKey, &Meta) + Send + Sync + 'static) {
         self.0.write().push(Box::new(listener));
     }
 
-    /// Tells of an object that is gone.
-    pub fn tell(&self, kind: &ResourceKey, object: &Meta) {
+    /// Notifies every subscriber of a deleted object.
+    pub fn notify(&self, kind: &ResourceKey, object: &Meta) {
         self.0.read().iter().for_each(|listener| listener(kind, object));
     }
 }

@@ -1,4 +1,4 @@
-//! Makes and deletes VolumeAttachments, and tells nodes what is attached to them.
+//! The attach/detach sync loop: creates and deletes VolumeAttachments and updates each node's `status.volumesAttached`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -34,7 +34,7 @@ const TAKEN_RETRY: Duration = Duration::from_secs(5);
 
 /// What is remembered of attachments, by UID.
 #[derive(Default)]
-struct Memory {
+struct State {
     /// Since when nobody needs one that its node uses.
     unwanted: Mutex<HashMap<String, Instant>>,
     /// Errors of drivers that pods have heard of, by their times.
@@ -46,23 +46,23 @@ struct Memory {
 }
 
 /// A volume that is promised to a node until its attachment is seen.
-struct Promise<'a> {
-    memory: &'a Memory,
+struct Reservation<'a> {
+    state: &'a State,
     volume: String,
 }
 
-impl<'a> Promise<'a> {
+impl<'a> Reservation<'a> {
     /// `None` where another node is faster.
-    fn give(memory: &'a Memory, volume: &str, node: &str) -> Option<Self> {
-        let mut promised = memory.promised.lock();
+    fn give(state: &'a State, volume: &str, node: &str) -> Option<Self> {
+        let mut promised = state.promised.lock();
         let holder = promised.entry(volume.to_owned()).or_insert_with(|| node.to_owned());
-        (holder == node).then(|| Self { memory, volume: volume.to_owned() })
+        (holder == node).then(|| Self { state, volume: volume.to_owned() })
     }
 }
 
-impl Drop for Promise<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.memory.promised.lock().remove(&self.volume);
+        self.state.promised.lock().remove(&self.volume);
     }
 }
 
@@ -115,9 +115,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             waiting(&volume);
         }
     });
-    let (context, memory) = (Arc::clone(context), Arc::new(Memory::default()));
+    let (context, state) = (Arc::clone(context), Arc::new(State::default()));
     Box::pin(async move {
-        run::run(queue, "attachdetach", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
+        run::run(queue, "attachdetach", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
     })
 }
 
@@ -149,36 +149,36 @@ fn name_of(context: &Context, node: Option<&Node>, attachment: &Attachment) -> O
 }
 
 /// One look at a node.
-struct Look {
+struct NodeSync {
     context: Arc<Context>,
-    memory: Arc<Memory>,
+    state: Arc<State>,
     node: String,
     pods: Vec<Arc<Pod>>,
 }
 
-async fn reconcile(context: Arc<Context>, memory: Arc<Memory>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> Reconciled {
     let (node, pods) = (context.nodes.get("", &key.name), context.pods.on_node(&key.name));
     let wanted = if node.is_some() { wanted(&context, &pods) } else { BTreeMap::new() };
     let here = context.attachments.on_node(&key.name);
-    let look = Look { context, memory, node: key.name, pods };
-    let name = |attachment: &Attachment| name_of(&look.context, node.as_deref(), attachment);
-    let mut plan = plan(node.as_deref(), &wanted, &here, name, |volume| look.is_elsewhere(volume));
-    let again = take_from_the_silent(&look.memory, node.as_deref(), &here, &mut plan);
-    look.attach(&mut plan).await?;
-    look.tell_of_failures(&plan.taken, &here);
+    let sync = NodeSync { context, state, node: key.name, pods };
+    let name = |attachment: &Attachment| name_of(&sync.context, node.as_deref(), attachment);
+    let mut plan = plan(node.as_deref(), &wanted, &here, name, |volume| sync.is_elsewhere(volume));
+    let again = force_detach(&sync.state, node.as_deref(), &here, &mut plan);
+    sync.attach(&mut plan).await?;
+    sync.record_failures(&plan.taken, &here);
     if let Some(node) = &node {
-        for name in say(&look.context, node, &plan.attached).await? {
+        for name in update_node_status(&sync.context, node, &plan.attached).await? {
             if let Some(volume) = wanted.values().find(|volume| unique_name(volume).as_deref() == Some(&name)) {
                 let words = format!("AttachVolume.Attach succeeded for volume {:?} ", volume.metadata.name);
-                look.tell(&volume.metadata.name, EventType::Normal, "SuccessfulAttachVolume", &words);
+                sync.record_event(&volume.metadata.name, EventType::Normal, "SuccessfulAttachVolume", &words);
             }
         }
     }
-    let is_done = look.detach(node.as_deref(), &plan.detach).await?;
+    let is_done = sync.detach(node.as_deref(), &plan.detach).await?;
     Ok(run::sooner(again, (!is_done || !plan.taken.is_empty()).then_some(TAKEN_RETRY)))
 }
 
-impl Look {
+impl NodeSync {
     /// Whether another node has a volume.
     fn is_elsewhere(&self, volume: &Volume) -> bool {
         let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments.of_source(&self.context.volumes, source));
@@ -198,7 +198,7 @@ impl Look {
     /// Asks for the volumes of the plan; those that another node has got since it was made are taken.
     async fn attach(&self, plan: &mut Plan) -> Result<(), Error> {
         for volume in std::mem::take(&mut plan.attach) {
-            let promise = Promise::give(&self.memory, &unique_name(&volume).unwrap_or_default(), &self.node);
+            let promise = Reservation::give(&self.state, &unique_name(&volume).unwrap_or_default(), &self.node);
             if is_exclusive(&volume) && (promise.is_none() || self.is_elsewhere(&volume)) {
                 plan.taken.push(volume);
             } else {
@@ -224,7 +224,7 @@ impl Look {
                 is_done = false;
             } else {
                 detach(&self.context, attachment).await?;
-                self.memory.told.lock().remove(&attachment.metadata.uid);
+                self.state.told.lock().remove(&attachment.metadata.uid);
             }
         }
         Ok(is_done)
@@ -236,7 +236,7 @@ impl Look {
     }
 
     /// Tells the node's pods that use a volume.
-    fn tell(&self, volume: &str, type_: EventType, reason: &str, words: &str) {
+    fn record_event(&self, volume: &str, type_: EventType, reason: &str, words: &str) {
         let claim = |key: ObjectKey| self.context.claims.get(&key.namespace, &key.name);
         let uses = |pod: &&Arc<Pod>| pod.claims().filter_map(claim).any(|claim| claim.spec.volume_name == volume);
         for pod in self.pods.iter().filter(uses) {
@@ -245,11 +245,11 @@ impl Look {
     }
 
     /// Tells pods why their volumes do not come, once.
-    fn tell_of_failures(&self, taken: &[Arc<Volume>], here: &[Arc<Attachment>]) {
+    fn record_failures(&self, taken: &[Arc<Volume>], here: &[Arc<Attachment>]) {
         const REASON: &str = "FailedAttachVolume";
         let names: BTreeSet<String> = taken.iter().map(|volume| volume.metadata.name.clone()).collect();
         let known = {
-            let mut contested = self.memory.contested.lock();
+            let mut contested = self.state.contested.lock();
             if names.is_empty() { contested.remove(&self.node) } else { contested.insert(self.node.clone(), names) }
         };
         let known = known.unwrap_or_default();
@@ -259,15 +259,15 @@ impl Look {
                 true => "Volume is already exclusively attached to one node and can't be attached to another".to_owned(),
                 false => format!("Volume is already used by pod(s) {}", users.join(", ")),
             };
-            self.tell(name, EventType::Warning, REASON, &format!("Multi-Attach error for volume {name:?} {why}"));
+            self.record_event(name, EventType::Warning, REASON, &format!("Multi-Attach error for volume {name:?} {why}"));
         }
         for attachment in here.iter().filter(|attachment| !attachment.status.attached) {
             let Some(error) = &attachment.status.attach_error else { continue };
-            let before = self.memory.told.lock().insert(attachment.metadata.uid.clone(), error.time.clone());
+            let before = self.state.told.lock().insert(attachment.metadata.uid.clone(), error.time.clone());
             if before.as_ref() != Some(&error.time) {
                 let volume = &attachment.spec.source.persistent_volume_name;
                 let words = format!("AttachVolume.Attach failed for volume {volume:?} : {}", error.message);
-                self.tell(volume, EventType::Warning, REASON, &words);
+                self.record_event(volume, EventType::Warning, REASON, &words);
             }
         }
     }
@@ -275,10 +275,10 @@ impl Look {
 
 /// Moves attachments that a node uses and will not give back to those that are taken from it: at once where an operator says
 /// that it is down, else after a while without an answer. Returns when to look again.
-fn take_from_the_silent(memory: &Memory, node: Option<&Node>, here: &[Arc<Attachment>], plan: &mut Plan) -> Option<Duration> {
+fn force_detach(state: &State, node: Option<&Node>, here: &[Arc<Attachment>], plan: &mut Plan) -> Option<Duration> {
     let node = node?;
     let is_silent = node.condition("Ready").is_none_or(|ready| ready.status != "True");
-    let mut unwanted = memory.unwanted.lock();
+    let mut unwanted = state.unwanted.lock();
     let mut again = None;
     for attachment in std::mem::take(&mut plan.in_use) {
         let since = *unwanted.entry(attachment.metadata.uid.clone()).or_insert_with(Instant::now);
@@ -317,7 +317,7 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
 }
 
 /// Tells a node what is attached to it; returns what is new.
-async fn say(context: &Context, node: &Node, attached: &[String]) -> Result<Vec<String>, Error> {
+async fn update_node_status(context: &Context, node: &Node, attached: &[String]) -> Result<Vec<String>, Error> {
     let before: Vec<&String> = node.status.volumes_attached.iter().map(|volume| &volume.name).collect();
     if before.len() == attached.len() && attached.iter().all(|name| before.contains(&name)) {
         return Ok(Vec::new());
@@ -354,7 +354,7 @@ mod tests {
                 "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}}});
             let now = [("/api/v1/nodes/a", json!({"metadata": {"name": "a"}, "status": {"volumesInUse": in_use}}))];
             let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{name}");
-            testing::asked_within(&[start], [node, volume, attachment], now, Duration::from_secs(1), &path).await > 0
+            testing::requests_within(&[start], [node, volume, attachment], now, Duration::from_secs(1), &path).await > 0
         };
         assert!(!is_detached(json!(["kubernetes.io/csi/x.org^h"])).await);
         assert!(is_detached(json!([])).await);
@@ -385,14 +385,14 @@ mod tests {
 
     #[test]
     fn a_silent_node_has_its_whole_time_for_a_volume_that_was_needed_again() {
-        let (memory, silent, here) = (Memory::default(), Node::default(), [Arc::new(Attachment::default())]);
+        let (state, silent, here) = (State::default(), Node::default(), [Arc::new(Attachment::default())]);
         let unwanted_long_ago = || {
             let since = Instant::now().checked_sub(UNMOUNT_MAX).expect("a time");
-            memory.unwanted.lock().insert(here[0].metadata.uid.clone(), since);
+            state.unwanted.lock().insert(here[0].metadata.uid.clone(), since);
         };
         let is_taken = |in_use: &[Arc<Attachment>]| {
             let mut plan = Plan { in_use: in_use.to_vec(), ..Plan::default() };
-            take_from_the_silent(&memory, Some(&silent), &here, &mut plan);
+            force_detach(&state, Some(&silent), &here, &mut plan);
             !plan.detach.is_empty()
         };
         unwanted_long_ago();
@@ -418,7 +418,7 @@ mod tests {
             "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}}, "status": {"attached": true}});
         let words = "Multi-Attach error for volume \"v\" Volume is already used by pod(s) first";
         let objects = [pod("first", "a"), pod("second", "b"), node, claim, volume, attachment];
-        assert!(testing::are_told(&[start], objects, words).await);
+        assert!(testing::records_event(&[start], objects, words).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
-//! Who owns whom. Pure.
+//! The ownership graph of the garbage collector. No I/O.
 //!
-//! Most objects of a cluster neither have an owner nor wait for anybody: of these only that they are there is kept, in some
-//! fifty bytes each. Invariant: an object is among the dependents of exactly those UIDs that its owner references name.
+//! Most objects have neither owners nor finalizers. For those the graph records only their existence, in about 50 bytes each.
+//! Invariant: an object is a dependent of exactly the UIDs in its owner references.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -165,7 +165,7 @@ impl Graph {
     }
 
     /// Takes an object out that was seen to go. That is remembered: its kind may go too, and then nobody can be asked about it.
-    pub fn bury(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
+    pub fn mark_deleted(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
         let touched = self.remove(uid);
         if self.dependents.contains_key(uid) {
             self.buried.insert(uid.to_owned(), Arc::clone(key));
@@ -209,13 +209,13 @@ impl Graph {
                 }
             }
             None if self.is_plain(reference, dependent) => Owner::Solid,
-            None if self.is_buried(reference, dependent) => Owner::Gone,
+            None if self.is_known_deleted(reference, dependent) => Owner::Gone,
             _ => Owner::Unknown,
         }
     }
 
     /// Whether a reference of a dependent means an object that was seen to go. One of a namespace owns nothing cluster-wide.
-    fn is_buried(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
+    fn is_known_deleted(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(key) = self.buried.get(&reference.uid) else { return false };
         is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
     }
@@ -228,7 +228,7 @@ impl Graph {
     }
 
     /// Decides about an object. `owners` say what is known of each of its references.
-    pub fn judge(&self, uid: &str, owners: &[Owner]) -> Verdict {
+    pub fn decide(&self, uid: &str, owners: &[Owner]) -> Verdict {
         let Some(node) = self.nodes.get(uid) else { return Verdict::Keep };
         let uids = |nodes: &mut dyn Iterator<Item = &Node>| nodes.map(|node| node.meta.uid.clone()).collect::<Vec<_>>();
         if node.meta.is_deleted() {
@@ -299,11 +299,11 @@ mod tests {
     }
 
     /// What the graph does not know is gone.
-    fn judge(graph: &Graph, uid: &str) -> Verdict {
+    fn decide(graph: &Graph, uid: &str) -> Verdict {
         let node = graph.get(uid).unwrap();
         let gone = |owner| if owner == Owner::Unknown { Owner::Gone } else { owner };
         let owners: Vec<_> = node.meta.owner_references.iter().map(|owner| gone(graph.owner(owner, &node.meta))).collect();
-        graph.judge(uid, &owners)
+        graph.decide(uid, &owners)
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
             ("x:-o y:>x", Verdict::Orphan(one("y"))),
         ];
         for (texts, wanted) in cases {
-            assert_eq!(judge(&graph(texts), "x"), wanted, "{texts}");
+            assert_eq!(decide(&graph(texts), "x"), wanted, "{texts}");
         }
     }
 
@@ -336,10 +336,10 @@ mod tests {
     fn what_changes_is_looked_at_with_what_waits_for_it() {
         let mut graph = graph("a:-f x:>a^ y:>x");
         assert_eq!(graph.remove("x"), ["a", "y"]);
-        assert_eq!(judge(&graph, "a"), Verdict::Finish);
+        assert_eq!(decide(&graph, "a"), Verdict::Finish);
         let meta: Meta = serde_json::from_value(json!({"name": "y", "uid": "y", "namespace": "n"})).unwrap();
         assert_eq!(graph.put(&Arc::new(CONFIG_MAPS), &meta), ["y", "x"]);
-        assert_eq!(judge(&graph, "y"), Verdict::Keep);
+        assert_eq!(decide(&graph, "y"), Verdict::Keep);
         graph.keep_only(&CONFIG_MAPS, &HashSet::new());
         assert!(graph.concerned().is_empty() && graph.get("y").is_none());
     }
@@ -392,7 +392,7 @@ mod tests {
             graph.put(&key, &meta(json!({"name": name, "uid": name})));
         }
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
-        assert_eq!(graph.bury(&key, "a"), ["x"]);
+        assert_eq!(graph.mark_deleted(&key, "a"), ["x"]);
         graph.keep_only(&key, &HashSet::new());
         // A change of the dependent meanwhile makes no difference.
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);

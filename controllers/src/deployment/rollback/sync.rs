@@ -1,4 +1,4 @@
-//! The requests of automatic rollback: reading a pod's events, replacing the template, and reporting it.
+//! The API calls of automatic rollback: lists a pod's events, replaces the template and reports the rollback.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -43,7 +43,7 @@ static ROLLBACKS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::defa
 
 /// Makes the counter part of a process's `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("kontiki_deployment_rollbacks", "Deployments that were rolled back by themselves", ROLLBACKS.clone());
+    registry.register("kontiki_deployment_rollbacks", "Number of automatic Deployment rollbacks", ROLLBACKS.clone());
 }
 
 /// Rolls the Deployment back if `new` has failed. Returns when to check again.
@@ -104,7 +104,7 @@ async fn roll_back(
     let changed: Workload = client.patch(DEPLOYMENTS, &meta.namespace, &meta.name, None, Patch::Json(patch)).await?;
     let message = format!("Rolled back from revision {} to revision {}: {}", revision(new), revision(target), failure.message);
     ROLLBACKS.get_or_create(&Labels { reason: failure.reason.clone() }).inc();
-    Owner { key: DEPLOYMENTS, meta }.tell(context, EventType::Warning, CONDITION, message.clone());
+    Owner { key: DEPLOYMENTS, meta }.record_event(context, EventType::Warning, CONDITION, message.clone());
     let mut conditions = changed.conditions();
     Condition::set(&mut conditions, CONDITION, "True", &failure.reason, message, Timestamp::now());
     let version = &changed.metadata.resource_version;
