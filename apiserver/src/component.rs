@@ -59,9 +59,9 @@ impl Component {
         match Impersonation::of(headers)? {
             Some(other) => {
                 let way = server.open_way(user, &other, &wanted).await?;
-                server.authorize(&way.user, &wanted).await?;
+                server.access.authorize(&way.user, &wanted).await?;
             }
-            None => server.authorize(user, &wanted).await?,
+            None => server.access.authorize(user, &wanted).await?,
         }
         let page = kontiki_metrics::text(&self.metrics.lock());
         let text = page.map_err(|error| Status::internal_error(error.to_string()))?;

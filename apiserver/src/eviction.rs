@@ -63,7 +63,7 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
     let asked = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
     request.dry_run |= asked;
-    server.admission.admit(server, &request, &mut eviction, &Value::Null).await?;
+    server.admission.admit(&request, &mut eviction, &Value::Null).await?;
     let options = match &eviction["deleteOptions"] {
         Value::Null => Value::Null,
         options => decode::decode_delete_options(options.to_string().as_bytes())?,
@@ -138,7 +138,7 @@ async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Resul
 }
 
 async fn try_to_charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
-    let budgets = lookup::list(server, &POD_DISRUPTION_BUDGETS, request.namespace);
+    let budgets = lookup::list(&server.storage, &POD_DISRUPTION_BUDGETS, request.namespace);
     let mut matching = budgets.iter().filter(|budget| covers(budget, pod));
     let Some(budget) = matching.next() else { return Ok(Charge::Paid) };
     if matching.next().is_some() {

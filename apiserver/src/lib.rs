@@ -12,6 +12,7 @@ pub mod auth;
 pub mod authorization;
 pub mod bootstrap;
 pub mod cache;
+pub mod call;
 mod compaction;
 pub mod component;
 pub mod cors;
@@ -43,6 +44,7 @@ pub mod server;
 pub mod service;
 pub mod settings;
 pub mod storage;
+mod tcp;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use http::{Method, Uri};
+use kontiki_api::registry::Resource;
 use percent_encoding::percent_decode_str;
 
 /// What a request asks for.
@@ -170,6 +171,12 @@ fn decode(text: &str) -> String {
 }
 
 impl RequestInfo {
+    /// The request's namespace if the resource is namespaced, otherwise empty. A Namespace itself is cluster-scoped.
+    #[must_use]
+    pub fn namespace_of(&self, resource: &Resource) -> &str {
+        if resource.key.namespaced { &self.namespace } else { "" }
+    }
+
     /// `resource/subresource`, as rules and messages name it.
     #[must_use]
     pub fn qualified_resource(&self) -> String {

@@ -11,7 +11,6 @@ use kontiki_store::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub(crate) use self::connection::prepare;
 use self::connection::{Acceptor, Server};
 use crate::{
     auth::certificate::Followed,
@@ -19,6 +18,7 @@ use crate::{
     grpc::Grpc,
     handover::Handed,
     service::{DRAIN, Handle},
+    tcp,
 };
 
 /// How long a connection that was accepted by somebody else may take to come.
@@ -81,14 +81,14 @@ async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdo
         let (acceptor, server, shutdown) = (acceptor(&tls), server.clone(), shutdown.clone());
         match accepted {
             Ok(Accepted::Port(stream)) => {
-                connection::prepare(&stream);
+                tcp::prepare(&stream);
                 let address = stream.peer_addr().ok().map(caller);
                 connections.spawn(connection::serve(stream, address, acceptor, server, shutdown));
             }
             Ok(Accepted::File(from)) => {
                 connections.spawn(async move {
                     if let Ok(Ok(handed)) = tokio::time::timeout(HANDOVER_DEADLINE, Handed::receive(from)).await {
-                        connection::prepare(handed.client());
+                        tcp::prepare(handed.client());
                         let address = handed.client().peer_addr().ok().map(caller);
                         connection::serve(handed, address, acceptor, server, shutdown).await;
                     }
@@ -118,7 +118,7 @@ async fn accept_for_component(tls: Arc<Followed>, server: Server, shutdown: Canc
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, address)) => {
-                connection::prepare(&stream);
+                tcp::prepare(&stream);
                 let (acceptor, server, shutdown) = (acceptor(&tls), server.clone(), shutdown.clone());
                 connections.spawn(connection::serve(stream, Some(caller(address)), acceptor, server, shutdown));
             }

@@ -4,47 +4,44 @@
 //! by [`Handle::call`] is authenticated already; all the rest is the same.
 
 mod connection;
+mod loopback;
 mod route;
 
 use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
+    net::SocketAddr,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response};
-use hyper::body::Incoming;
+use http::{Request, Response};
 use jiff::Timestamp;
-use kontiki_api::{registry::Resource, status::Status};
 use kontiki_store::kv::Kv;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub use crate::call::Call;
 use crate::{
     addresses::ServiceNetworks,
     admission::{self, Chain},
     aggregation::{self, Aggregator},
     audit,
     auth::{Authenticator, StoredObjects, UserInfo, openid::Issuers},
-    authorization::{self, Authorizer},
+    authorization::{self, Access},
     cache,
     documents::Documents,
     encryption::Encryption,
     flowcontrol::{self, Gate},
-    handlers::{encode, health::Tally, watch::limit::Watches},
+    handlers::{health::Tally, watch::limit::Watches},
     metrics::{Requests, objects::Objects},
-    negotiate,
     outbound::loopback::Loopback,
     request::RequestInfo,
     resource_metrics,
     response::Body,
     settings::Settings,
     storage::{self, Storage},
-    warnings::Warnings,
 };
 
 /// What an API server needs.
@@ -81,90 +78,14 @@ impl Options {
     }
 }
 
-/// A request on its way, authenticated.
-pub struct Call {
-    /// Who asks.
-    pub user: Arc<UserInfo>,
-    /// What is asked.
-    pub info: RequestInfo,
-    /// Headers.
-    pub headers: HeaderMap,
-    /// Body, within the limit; nothing until its user was let in.
-    pub body: Bytes,
-    /// The body that is still on its way. Whoever answers in this server's place gets it as it comes.
-    pub coming: Mutex<Option<Incoming>>,
-    /// The connection itself, for a request that takes it over.
-    pub upgrade: Mutex<Option<hyper::upgrade::OnUpgrade>>,
-    /// Who is at the other end of the connection.
-    pub peer: Option<IpAddr>,
-    /// Its entry in the audit log, where it gets one.
-    pub entry: Option<Arc<audit::Entry>>,
-    /// What its client is warned of.
-    pub warnings: Warnings,
-    /// When its time is up; a session has as much as it likes.
-    pub until: Option<Instant>,
-}
-
-impl Call {
-    /// A request whose address was read already, without a body.
-    #[must_use]
-    pub fn new(user: Arc<UserInfo>, info: RequestInfo, mut head: http::request::Parts, peer: Option<IpAddr>) -> Self {
-        let upgrade = Mutex::new(head.extensions.remove());
-        Self {
-            user,
-            info,
-            headers: head.headers,
-            body: Bytes::new(),
-            coming: Mutex::default(),
-            upgrade,
-            peer,
-            entry: None,
-            warnings: Warnings::default(),
-            until: None,
-        }
-    }
-
-    /// What this server asks of itself.
-    #[must_use]
-    pub fn of_itself(method: http::Method, path: http::Uri, body: &serde_json::Value) -> Self {
-        let (head, ()) = Request::new(()).into_parts();
-        let call = Self::new(UserInfo::apiserver().into(), RequestInfo::parse(&method, &path), head, None);
-        Self { body: Bytes::from(body.to_string()), ..call }
-    }
-
-    /// Does what goes on with the connection after the answer: until then the request has not ended.
-    pub fn go_on(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let entry = self.entry.clone();
-        tokio::spawn(async move {
-            task.await;
-            drop(entry);
-        });
-    }
-
-    /// Takes note of a Status that is the answer.
-    pub fn told(&self, status: &Status) {
-        if let Some(entry) = &self.entry {
-            entry.told(status);
-        }
-    }
-
-    /// A failure as the client wants to read it.
-    fn refused(&self, status: &Status) -> Response<Body> {
-        self.told(status);
-        encode::status(status, &negotiate::accept_status(&self.headers))
-    }
-}
-
 /// The parts of a running API server.
 pub struct ApiServer {
     /// Options.
     pub options: Options,
     /// Objects.
     pub storage: Storage,
-    /// What users may do.
-    pub authorizer: Arc<Authorizer>,
-    /// Who is asked for that, and in which order.
-    pub authorities: Arc<authorization::authorities::Steps>,
+    /// Authorization.
+    pub access: Access,
     /// What every write must pass.
     pub admission: Chain,
     /// Users.
@@ -239,30 +160,34 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     let kubelets = options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
     let collector = resource_metrics::Collector::start(storage.clone(), kubelets, shutdown.clone());
     let authorities = authorization::authorities::Steps::start(&settings.authorities, &name, &mut metrics, shutdown.clone());
-    let admission = Chain::new(admission::plugins(&settings.admission)).choose(&settings.plugins_on, &settings.plugins_off);
-    let server = ApiServer {
-        options,
-        storage,
-        authorizer,
-        authorities,
-        admission,
-        authenticator,
-        metrics: Mutex::new(metrics),
-        started: Timestamp::now(),
-        shutdown,
-        watches: Arc::default(),
-        aggregator: Aggregator::begin(),
-        documents: Documents::default(),
-        resource_metrics: collector,
-        health_checks: Tally::default(),
-        counters,
-        gate,
-        bootstrapped: CancellationToken::new(),
-    };
-    let handle = Handle { server: Arc::new(server) };
-    handle.server.storage.loopback.lead_to(&handle.server);
+    let access = Access::new(authorizer, authorities, storage.clone());
+    let server = Arc::new_cyclic(|server: &Weak<ApiServer>| {
+        let settings = &options.settings;
+        let context = admission::Context::new(storage.clone(), access.clone(), Weak::clone(server) as _);
+        let chain = Chain::new(context, admission::plugins(&settings.admission));
+        ApiServer {
+            admission: chain.choose(&settings.plugins_on, &settings.plugins_off),
+            options,
+            storage,
+            access,
+            authenticator,
+            metrics: Mutex::new(metrics),
+            started: Timestamp::now(),
+            shutdown,
+            watches: Arc::default(),
+            aggregator: Aggregator::begin(),
+            documents: Documents::default(),
+            resource_metrics: collector,
+            health_checks: Tally::default(),
+            counters,
+            gate,
+            bootstrapped: CancellationToken::new(),
+        }
+    });
+    loopback::connect(&server);
+    let handle = Handle { server };
     tokio::spawn(crate::custom::controller::run(handle.clone(), handle.server.shutdown.clone()));
-    tokio::spawn(crate::policy::status::run(Arc::clone(&handle.server), handle.server.shutdown.clone()));
+    tokio::spawn(crate::policy::status::run(handle.server.storage.clone(), handle.server.shutdown.clone()));
     tokio::spawn(aggregation::register::run(handle.clone(), handle.server.shutdown.clone()));
     tokio::spawn(aggregation::follow::run(handle.clone(), handle.server.shutdown.clone()));
     handle
@@ -301,14 +226,6 @@ impl ApiServer {
     #[must_use]
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.is_cancelled()
-    }
-}
-
-impl RequestInfo {
-    /// The namespace where the resource has one: a namespace itself lies in none.
-    #[must_use]
-    pub fn namespace_of(&self, resource: &Resource) -> &str {
-        if resource.key.namespaced { &self.namespace } else { "" }
     }
 }
 

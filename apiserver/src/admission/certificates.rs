@@ -11,11 +11,10 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request};
+use super::{Context, Operation, Plugin, Request};
 use crate::{
     auth::{UserInfo, signing_request},
     authorization::Attributes,
-    service::ApiServer,
 };
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
@@ -37,7 +36,7 @@ impl Plugin for CertificateRequester {
         request.operation == Operation::Create && request.is(&CERTIFICATE_SIGNING_REQUESTS)
     }
 
-    async fn mutate(&self, _: &ApiServer, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         write_down(request.user, object);
         Ok(())
     }
@@ -83,7 +82,7 @@ impl Plugin for CertificateContents {
         }
     }
 
-    async fn validate(&self, _: &ApiServer, _: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, _: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
         let key = &CERTIFICATE_SIGNING_REQUESTS;
         mistake(new, old).map_or(Ok(()), |error| Err(Status::invalid(key.group, key.kind, meta::name(new), &[error])))
     }
@@ -105,7 +104,7 @@ fn mistake(new: &Value, old: &Value) -> Option<FieldError> {
 }
 
 /// Whether a user may do something with certificates of a signer: of that one, or of its whole domain.
-async fn may(server: &ApiServer, user: &UserInfo, verb: &str, signer: &str) -> bool {
+async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     for name in [signer.to_owned(), format!("{domain}/*")] {
         let attributes = Attributes {
@@ -116,7 +115,7 @@ async fn may(server: &ApiServer, user: &UserInfo, verb: &str, signer: &str) -> b
             name,
             ..Attributes::default()
         };
-        if server.decide(user, &attributes).await.is_allowed() {
+        if context.access.decide(user, &attributes).await.is_allowed() {
             return true;
         }
     }
@@ -136,9 +135,9 @@ impl Plugin for CertificateApproval {
         request.operation == Operation::Update && request.is_part(&CERTIFICATE_SIGNING_REQUESTS, "approval")
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, _: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, old: &Value) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if may(server, request.user, "approve", signer).await {
+        if may(context, request.user, "approve", signer).await {
             return Ok(());
         }
         Err(request.forbidden(format!("user not permitted to approve requests with signerName {signer:?}")))
@@ -158,9 +157,9 @@ impl Plugin for CertificateSigning {
         request.operation == Operation::Update && request.is_part(&CERTIFICATE_SIGNING_REQUESTS, "status")
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if !is_signed_or_failed(new, old) || may(server, request.user, "sign", signer).await {
+        if !is_signed_or_failed(new, old) || may(context, request.user, "sign", signer).await {
             return Ok(());
         }
         Err(request.forbidden(format!("user not permitted to sign requests with signerName {signer:?}")))
@@ -185,7 +184,7 @@ impl Plugin for CertificateSubjectRestriction {
         request.operation == Operation::Create && request.is(&CERTIFICATE_SIGNING_REQUESTS)
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         if text(object, "/spec/signerName") != CLIENT_SIGNER {
             return Ok(());
         }
@@ -286,7 +285,7 @@ mod tests {
         for (verb, signer, expected) in
             [("approve", "a.io/b", true), ("approve", "a.io/x", false), ("approve", "c.io/x", true), ("sign", "a.io/b", false)]
         {
-            assert_eq!(may(handle.server(), &jane, verb, signer).await, expected, "{verb} {signer}");
+            assert_eq!(may(handle.server().admission.context(), &jane, verb, signer).await, expected, "{verb} {signer}");
         }
     }
 

@@ -11,14 +11,16 @@ use kontiki_api::{
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::reinvocation::{Hooks, Rounds};
+use super::{
+    Context,
+    reinvocation::{Hooks, Rounds},
+};
 use crate::{
     audit::{Entry, Level},
     auth::UserInfo,
-    handlers::write::is_dry_run,
+    call::Call,
     metrics::admission::{Phase, Times},
     request::RequestInfo,
-    service::{ApiServer, Call},
     storage::Condition,
     warnings::Warnings,
 };
@@ -117,7 +119,7 @@ impl<'a> Request<'a> {
         let info = &call.info;
         let mut request = Self::new(&call.user, resource, operation, info.namespace_of(resource), name);
         request.subresource = &info.subresource;
-        request.dry_run = is_dry_run(call)?;
+        request.dry_run = call.is_dry_run()?;
         request.is_patch = info.verb == "patch";
         request.entry = call.entry.as_deref();
         request.warnings = Some(&call.warnings);
@@ -249,12 +251,12 @@ pub trait Plugin: Send + Sync {
     fn handles(&self, request: &Request<'_>) -> bool;
 
     /// Changes the object, or refuses it.
-    async fn mutate(&self, _: &ApiServer, _: &Request<'_>, _object: &mut Value, _old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, _: &Request<'_>, _object: &mut Value, _old: &Value) -> Result<(), Status> {
         Ok(())
     }
 
     /// Refuses the object that would be stored.
-    async fn validate(&self, _: &ApiServer, _: &Request<'_>, _object: &Value, _old: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, _: &Request<'_>, _object: &Value, _old: &Value) -> Result<(), Status> {
         Ok(())
     }
 }
@@ -276,29 +278,36 @@ impl Asked<'_> {
 
 /// Waits for the cache to have the namespace of a request: webhooks and policies are chosen by its labels, and another server may have
 /// made it a moment ago.
-async fn know_namespace(server: &ApiServer, request: &Request<'_>) -> Result<(), Status> {
-    let is_known = |namespaces| server.storage.get_cached(namespaces, "", request.namespace).is_ok();
+async fn know_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
+    let is_known = |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
     if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_known) {
         return Ok(());
     }
-    server.storage.catch_up().await.map(drop)
+    context.storage.catch_up().await.map(drop)
 }
 
 /// Plugins in their order, and how long each takes.
 pub struct Chain {
+    context: Context,
     plugins: Vec<(Box<dyn Plugin>, Times)>,
     times: Times,
 }
 
 impl Chain {
-    /// A chain of these.
+    /// A chain that calls `plugins` in order and passes `context` to each.
     #[must_use]
-    pub fn new(plugins: Vec<Box<dyn Plugin>>) -> Self {
+    pub fn new(context: Context, plugins: Vec<Box<dyn Plugin>>) -> Self {
         let timed = |plugin: Box<dyn Plugin>| {
             let times = Times::new(Some(plugin.name()));
             (plugin, times)
         };
-        Self { plugins: plugins.into_iter().map(timed).collect(), times: Times::new(None) }
+        Self { context, plugins: plugins.into_iter().map(timed).collect(), times: Times::new(None) }
+    }
+
+    /// The context that plugins receive.
+    #[must_use]
+    pub fn context(&self) -> &Context {
+        &self.context
     }
 
     /// Leaves out those that are named, and the optional ones that are not wanted.
@@ -313,41 +322,35 @@ impl Chain {
     }
 
     /// The mutating phase. A second round follows where a webhook or a policy has changed the object.
-    pub async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    pub async fn mutate(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         *request.rounds.lock() = Rounds::default();
-        know_namespace(server, request).await?;
-        self.ask(server, request, Asked::Mutate(object), old).await
+        know_namespace(&self.context, request).await?;
+        self.ask(request, Asked::Mutate(object), old).await
     }
 
     /// The validating phase.
-    pub async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        self.ask(server, request, Asked::Validate(object), old).await
+    pub async fn validate(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        self.ask(request, Asked::Validate(object), old).await
     }
 
     /// Asks the plugins, and takes note of how long that took all together.
-    async fn ask(&self, server: &ApiServer, request: &Request<'_>, mut asked: Asked<'_>, old: &Value) -> Result<(), Status> {
+    async fn ask(&self, request: &Request<'_>, mut asked: Asked<'_>, old: &Value) -> Result<(), Status> {
         let (begun, phase) = (Instant::now(), asked.phase());
-        let mut answer = self.ask_each(server, request, &mut asked, old).await;
+        let mut answer = self.ask_each(request, &mut asked, old).await;
         if answer.is_ok() && matches!(asked, Asked::Mutate(_)) && request.rounds.lock().go_on() {
-            answer = self.ask_each(server, request, &mut asked, old).await;
+            answer = self.ask_each(request, &mut asked, old).await;
         }
         self.times.observe(phase, request.operation, answer.is_err(), begun);
         answer
     }
 
     /// Asks each plugin that has a say until one refuses, and takes note of how long each took.
-    async fn ask_each(
-        &self,
-        server: &ApiServer,
-        request: &Request<'_>,
-        asked: &mut Asked<'_>,
-        old: &Value,
-    ) -> Result<(), Status> {
+    async fn ask_each(&self, request: &Request<'_>, asked: &mut Asked<'_>, old: &Value) -> Result<(), Status> {
         for (plugin, times) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request)) {
             let began = Instant::now();
             let answer = match asked {
-                Asked::Mutate(object) => plugin.mutate(server, request, object, old).await,
-                Asked::Validate(object) => plugin.validate(server, request, object, old).await,
+                Asked::Mutate(object) => plugin.mutate(&self.context, request, object, old).await,
+                Asked::Validate(object) => plugin.validate(&self.context, request, object, old).await,
             };
             times.observe(asked.phase(), request.operation, answer.is_err(), began);
             answer?;
@@ -356,8 +359,8 @@ impl Chain {
     }
 
     /// Both phases, for what has no validation of its own between them: deletions, connections, reviews.
-    pub async fn admit(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        self.mutate(server, request, object, old).await?;
-        self.validate(server, request, object, old).await
+    pub async fn admit(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        self.mutate(request, object, old).await?;
+        self.validate(request, object, old).await
     }
 }

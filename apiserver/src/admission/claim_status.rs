@@ -10,11 +10,10 @@ use async_trait::async_trait;
 use kontiki_api::{field::FieldError, resources::RESOURCE_CLAIMS, status::Status};
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request};
+use super::{Context, Operation, Plugin, Request};
 use crate::{
     auth::{UserInfo, user::split_service_account_name},
     authorization::Attributes,
-    service::ApiServer,
 };
 
 /// What a token says of the node of its pod.
@@ -38,14 +37,15 @@ impl Plugin for ResourceClaimStatus {
     }
 
     /// Changes nothing, but is asked before the status is checked: who may not write it is told that first.
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, new: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, new: &mut Value, old: &Value) -> Result<(), Status> {
         let (new, old) = (&new["status"], &old["status"]);
         let verb = if request.is_patch { "patch" } else { "update" };
         let mut errors = Vec::new();
         let users = |status: &Value| status["reservedFor"].as_array().cloned().unwrap_or_default();
         if new["allocation"] != old["allocation"] || users(new) != users(old) {
             let wanted = attributes(request, verb, "binding", "");
-            if let Err(refused) = server.authorize(request.user, &Attributes { namespace: String::new(), ..wanted }).await {
+            if let Err(refused) = context.access.authorize(request.user, &Attributes { namespace: String::new(), ..wanted }).await
+            {
                 let why = format!(
                     "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {}",
                     refused.message
@@ -57,7 +57,7 @@ impl Plugin for ResourceClaimStatus {
         let drivers = if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
-            if let Err(refused) = speaks_for(server, request, &verbs, driver).await {
+            if let Err(refused) = speaks_for(context, request, &verbs, driver).await {
                 let why = format!(
                     "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {}",
                     verbs.join(" "),
@@ -86,10 +86,10 @@ fn attributes(request: &Request<'_>, verb: &str, subresource: &str, name: &str) 
 }
 
 /// Any of the verbs will do; the first refusal is told.
-async fn speaks_for(server: &ApiServer, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
+async fn speaks_for(context: &Context, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
     let mut first = None;
     for verb in verbs {
-        match server.authorize(request.user, &attributes(request, verb, "driver", driver)).await {
+        match context.access.authorize(request.user, &attributes(request, verb, "driver", driver)).await {
             Ok(()) => return Ok(()),
             Err(refused) => drop(first.get_or_insert(refused)),
         }

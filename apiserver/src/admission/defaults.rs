@@ -8,8 +8,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -36,12 +35,12 @@ impl Plugin for DefaultIngressClass {
         request.operation == Operation::Create && request.is(&INGRESSES)
     }
 
-    async fn mutate(&self, server: &ApiServer, _: &Request<'_>, ingress: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, _: &Request<'_>, ingress: &mut Value, _: &Value) -> Result<(), Status> {
         let named = ingress.at("/spec/ingressClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(ingress, CLASS_ANNOTATION).is_some() {
             return Ok(());
         }
-        if let Some(class) = newest_default(&lookup::list(server, &INGRESS_CLASSES, ""), &[DEFAULT_CLASS]) {
+        if let Some(class) = newest_default(&lookup::list(&context.storage, &INGRESS_CLASSES, ""), &[DEFAULT_CLASS]) {
             ingress["spec"]["ingressClassName"] = json!(class);
         }
         Ok(())

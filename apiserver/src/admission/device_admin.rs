@@ -12,8 +12,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 const LABEL: &str = "resource.kubernetes.io/admin-access";
 
@@ -38,7 +37,7 @@ impl Plugin for DeviceAdminAccess {
         }
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let errors = match request.operation {
             Operation::Create => asked(object),
             // What was given stays, whatever has become of the namespace's label.
@@ -48,7 +47,7 @@ impl Plugin for DeviceAdminAccess {
         if errors.is_empty() {
             return Ok(());
         }
-        let namespace = lookup::find(server, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
         if meta::label(&namespace, LABEL) == Some("true") {
             return Ok(());
         }

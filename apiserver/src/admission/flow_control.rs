@@ -11,8 +11,8 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request};
-use crate::{flowcontrol, service::ApiServer};
+use super::{Context, Operation, Plugin, Request};
+use crate::flowcontrol;
 
 const EXEMPT: &str = "exempt";
 
@@ -34,7 +34,7 @@ impl Plugin for MandatoryFlowControl {
             && (request.is(&FLOW_SCHEMAS) || request.is(&PRIORITY_LEVEL_CONFIGURATIONS))
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         let key = &request.resource.key;
         let refuse = |error| Err(Status::invalid(key.group, key.kind, meta::name(object), &[error]));
         mistake(key.kind, object).map_or(Ok(()), refuse)

@@ -14,8 +14,7 @@ use kontiki_api::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
@@ -37,9 +36,9 @@ impl Plugin for LimitRanger {
         }
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if request.resource.key.plural == PODS.plural && !meta::is_deleting(old) {
-            for range in lookup::list(server, &LIMIT_RANGES, request.namespace) {
+            for range in lookup::list(&context.storage, &LIMIT_RANGES, request.namespace) {
                 set_defaults(object, &range);
             }
             // What it asks for as a whole follows from what its containers ask for now.
@@ -50,11 +49,11 @@ impl Plugin for LimitRanger {
         Ok(())
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         if meta::is_deleting(old) {
             return Ok(());
         }
-        for range in lookup::list(server, &LIMIT_RANGES, request.namespace) {
+        for range in lookup::list(&context.storage, &LIMIT_RANGES, request.namespace) {
             let errors =
                 if request.resource.key.plural == PODS.plural { check_pod(object, &range) } else { check_claim(object, &range) };
             match errors.as_slice() {

@@ -7,27 +7,26 @@ use serde_json::Value;
 
 use crate::{
     cache::CachedObject,
-    service::ApiServer,
     storage::{Storage, keys},
 };
 
 /// An object: from the cache, and from the store where the cache has none.
-pub async fn find(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
-    Ok(find_encoded(server, key, namespace, name).await?.map(|found| found.encoded.value_without_owners()))
+pub async fn find(storage: &Storage, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    Ok(find_encoded(storage, key, namespace, name).await?.map(|found| found.encoded.value_without_owners()))
 }
 
 /// The same without decoding it.
 pub async fn find_encoded(
-    server: &ApiServer,
+    storage: &Storage,
     key: &ResourceKey,
     namespace: &str,
     name: &str,
 ) -> Result<Option<Arc<CachedObject>>, Status> {
     let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
-    if let Ok(cached) = server.storage.get_cached(resource, namespace, name) {
+    if let Ok(cached) = storage.get_cached(resource, namespace, name) {
         return Ok(Some(cached));
     }
-    match server.storage.get(resource, namespace, name).await {
+    match storage.get(resource, namespace, name).await {
         Ok(found) => Ok(Some(found)),
         Err(status) if status.code == 404 => Ok(None),
         Err(status) => Err(status),
@@ -35,19 +34,14 @@ pub async fn find_encoded(
 }
 
 /// The objects of a namespace, or of the cluster, as the cache has them.
-pub fn list(server: &ApiServer, key: &ResourceKey, namespace: &str) -> Vec<Value> {
-    listed(&server.storage, key, namespace)
-}
-
-/// The same for whoever has no server.
-pub fn listed(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
+pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
     let Some(resource) = registry::of(key) else { return Vec::new() };
     let Some(cache) = storage.caches.of(resource) else { return Vec::new() };
     cache.snapshot().under(&keys::collection(resource, namespace)).map(|object| object.encoded.value_without_owners()).collect()
 }
 
 /// All objects of a kind of which there are few, in the order of their names: decoded once, not for each request.
-pub fn few(server: &ApiServer, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
-    let cache = registry::of(key).and_then(|resource| server.storage.caches.of(resource));
+pub fn few(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
+    let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()
 }

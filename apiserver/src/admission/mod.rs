@@ -13,6 +13,7 @@ mod certificates;
 mod chain;
 mod claim_status;
 mod configuration;
+mod context;
 mod defaults;
 mod device_admin;
 pub mod flow_control;
@@ -36,6 +37,7 @@ mod tolerations;
 
 pub use chain::{Chain, Operation, Plugin, Request};
 pub use configuration::{Configuration, ConfigurationError};
+pub use context::{Context, NamespaceCreator};
 pub use pod_security::register;
 pub use tolerations::Tolerated;
 
@@ -83,13 +85,13 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),
         Box::new(MutatingAdmissionPolicy::default()),
-        Box::new(MutatingAdmissionWebhook::default()),
+        Box::new(MutatingAdmissionWebhook::new(configuration.mutating_webhooks.clone())),
         // After all who may change an object: none of them has a say in who has asked.
         Box::new(certificates::CertificateRequester),
         // Rights are needed for what they have made of it.
         Box::new(claim_status::ResourceClaimStatus),
         Box::new(ValidatingAdmissionPolicy::default()),
-        Box::new(ValidatingAdmissionWebhook::default()),
+        Box::new(ValidatingAdmissionWebhook::new(configuration.validating_webhooks.clone())),
         // Quota comes last, so that nothing is charged that somebody else refuses.
         Box::new(resource_quota::ResourceQuota::new(configuration.limited.clone())),
     ]

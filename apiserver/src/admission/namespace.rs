@@ -8,11 +8,8 @@ use async_trait::async_trait;
 use kontiki_api::{object::meta, registry::reviews::LOCAL_SUBJECT_ACCESS_REVIEWS, resources::NAMESPACES, status::Status};
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::{
-    service::ApiServer,
-    storage::{Claim, Condition, Guard},
-};
+use super::{Context, Operation, Plugin, Request, lookup};
+use crate::storage::{Claim, Condition, Guard};
 
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -52,7 +49,7 @@ impl Plugin for NamespaceLifecycle {
         }
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {
         if request.operation == Operation::Delete {
             return if IMMORTAL.contains(&request.name) {
                 Err(request.forbidden("this namespace may not be deleted"))
@@ -60,7 +57,7 @@ impl Plugin for NamespaceLifecycle {
                 Ok(())
             };
         }
-        match lookup::find_encoded(server, &NAMESPACES, "", request.namespace).await? {
+        match lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await? {
             None => Err(missing(request)),
             Some(namespace) if namespace.header.is_deleting => Err(ending(request)),
             Some(namespace) => {
@@ -73,12 +70,12 @@ impl Plugin for NamespaceLifecycle {
 }
 
 /// Why what was admitted cannot be created any more.
-pub async fn ended(server: &ApiServer, request: &Request<'_>) -> Status {
+pub async fn ended(context: &Context, request: &Request<'_>) -> Status {
     // This server's cache may not know it yet.
-    if let Err(status) = server.storage.catch_up().await {
+    if let Err(status) = context.storage.catch_up().await {
         return status;
     }
-    match lookup::find_encoded(server, &NAMESPACES, "", request.namespace).await {
+    match lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await {
         Ok(Some(namespace)) if namespace.header.is_deleting => ending(request),
         Ok(_) => missing(request),
         Err(status) => status,

@@ -11,8 +11,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Where a node is, as its pods shall know it too.
 const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
@@ -31,11 +30,11 @@ impl Plugin for PodTopologyLabels {
         request.operation == Operation::Create && (request.is(&PODS) || request.is_part(&PODS, "binding"))
     }
 
-    async fn mutate(&self, server: &ApiServer, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         // A binding has a target, a pod a node.
         let named = ["/target/name", "/spec/nodeName"].map(|path| text(object, path)).into_iter().find(|name| !name.is_empty());
         // Each pod comes by here: nothing is decoded, and a node that nobody has heard of yet has no labels.
-        let known = named.zip(registry::of(&NODES)).and_then(|(name, nodes)| server.storage.get_cached(nodes, "", name).ok());
+        let known = named.zip(registry::of(&NODES)).and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
         if let Some(node) = known {
             label(object, |key| node.header.labels.get(key));
         }
@@ -64,13 +63,13 @@ impl Plugin for NodeDeclaredFeatureValidator {
         request.operation == Operation::Update && (request.is(&PODS) || request.is_part(&PODS, "resize"))
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
         let needed = features::needed_for_change(&old["spec"], &pod["spec"]);
         let name = text(pod, "/spec/nodeName");
         if needed.is_empty() || name.is_empty() {
             return Ok(());
         }
-        let node = lookup::find(server, &NODES, "", name).await?;
+        let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
         let missing = missing(&needed, &node);
         if missing.is_empty() {
@@ -100,12 +99,12 @@ impl Plugin for PodResizeValidator {
         request.operation == Operation::Update && request.is_part(&PODS, "resize")
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
         let name = text(pod, "/spec/nodeName");
         if name.is_empty() || meta::get(pod, "generation") == meta::get(old, "generation") {
             return Ok(());
         }
-        let node = lookup::find(server, &NODES, "", name).await?;
+        let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
         let unsupported = unsupported(name, &node).map(|why| ("UnsupportedPlatform", why));
         let refused = unsupported.or_else(|| too_much(pod, &node).map(|why| ("NodeCapacity", why)));

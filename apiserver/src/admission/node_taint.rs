@@ -4,8 +4,7 @@ use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::NODES, status::Status};
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
@@ -22,7 +21,7 @@ impl Plugin for TaintNodesByCondition {
         request.operation == Operation::Create && request.is(&NODES)
     }
 
-    async fn mutate(&self, _: &ApiServer, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         taint(object);
         Ok(())
     }

@@ -16,11 +16,10 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
+use super::{Context, Operation, Plugin, Request, lookup};
 use crate::{
     auth::{UserInfo, user::GROUP_MASTERS},
     authorization::Attributes,
-    service::ApiServer,
 };
 
 /// The plugin.
@@ -46,15 +45,15 @@ impl Plugin for ParameterGrants {
         matches!(request.operation, Operation::Create | Operation::Update) && kinds.iter().any(|kind| request.is(kind))
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         if request.user.is_in(GROUP_MASTERS) {
             return Ok(());
         }
         let is_policy = request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
         let refusal = if is_policy {
-            judge_policy(server, request.user, &object["spec"], &old["spec"]).await
+            judge_policy(context, request.user, &object["spec"], &old["spec"]).await
         } else {
-            judge_binding(server, request, &object["spec"], &old["spec"]).await
+            judge_binding(context, request, &object["spec"], &old["spec"]).await
         };
         let field = if is_policy { "spec.paramKind" } else { "spec.paramRef" };
         match refusal {
@@ -68,14 +67,14 @@ impl Plugin for ParameterGrants {
 }
 
 /// Why a user may not make a policy with such parameters.
-async fn judge_policy(server: &ApiServer, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
+async fn judge_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Option<String> {
     let kind = &spec["paramKind"];
     if kind.is_null() || *kind == old["paramKind"] {
         return None;
     }
-    let (parameters, _) = parameters(server, kind);
+    let (parameters, _) = parameters(context, kind);
     let wanted = Attributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..parameters };
-    let is_allowed = server.decide(user, &wanted).await.is_allowed();
+    let is_allowed = context.access.decide(user, &wanted).await.is_allowed();
     (!is_allowed).then(|| {
         format!(
             "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
@@ -87,20 +86,20 @@ async fn judge_policy(server: &ApiServer, user: &UserInfo, spec: &Value, old: &V
 }
 
 /// Why a user may not bind a policy to such parameters. Where nobody knows what they are, it takes the right to read everything.
-async fn judge_binding(server: &ApiServer, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
+async fn judge_binding(context: &Context, request: &Request<'_>, spec: &Value, old: &Value) -> Option<String> {
     let (reference, name) = (&spec["paramRef"], text(spec, "/policyName"));
     if reference.is_null() || (reference == &old["paramRef"] && name == text(old, "/policyName")) {
         return None;
     }
     let is_validating = request.is(&VALIDATING_ADMISSION_POLICY_BINDINGS);
     let policies = if is_validating { &VALIDATING_ADMISSION_POLICIES } else { &MUTATING_ADMISSION_POLICIES };
-    let policy = lookup::find(server, policies, "", name).await.ok().flatten();
+    let policy = lookup::find(&context.storage, policies, "", name).await.ok().flatten();
     let kind = policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]);
-    let (parameters, problem) = if kind.is_null() { (everything(), None) } else { parameters(server, kind) };
+    let (parameters, problem) = if kind.is_null() { (everything(), None) } else { parameters(context, kind) };
     let verb = if text(reference, "/name").is_empty() { "list" } else { "get" };
     let (object, namespace) = (text(reference, "/name").to_owned(), text(reference, "/namespace").to_owned());
     let wanted = Attributes { verb: verb.into(), name: object, namespace, ..parameters };
-    if server.decide(request.user, &wanted).await.is_allowed() {
+    if context.access.decide(request.user, &wanted).await.is_allowed() {
         return None;
     }
     let user = shown(request.user);
@@ -124,13 +123,13 @@ fn everything() -> Attributes {
 }
 
 /// The resource that a `paramKind` names, and what cannot be done with it where that is not known.
-fn parameters(server: &ApiServer, kind: &Value) -> (Attributes, Option<&'static str>) {
+fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static str>) {
     let (api_version, kind) = (text(kind, "/apiVersion"), text(kind, "/kind"));
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     if version.contains('/') {
         return (everything(), Some("parse"));
     }
-    let found = registry::find_kind(api_version, kind).or_else(|| server.storage.caches.custom.find_kind(api_version, kind));
+    let found = registry::find_kind(api_version, kind).or_else(|| context.storage.caches.custom.find_kind(api_version, kind));
     let resource = found.map_or("*", |resource| resource.key.plural).to_owned();
     let attributes = Attributes { group: group.into(), version: version.into(), resource, ..Attributes::default() };
     (attributes, if found.is_none() { Some("resolve") } else { None })

@@ -12,8 +12,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 const PREEMPT: &str = "PreemptLowerPriority";
 
@@ -31,7 +30,7 @@ impl Plugin for Priority {
         write && request.is(&PODS) || request.operation != Operation::Connect && request.is(&PRIORITY_CLASSES)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         // Who deletes all of them gets them back.
         if request.operation == Operation::Delete && is_system(request.name) && !request.is_one_of_many {
             return Err(request.forbidden("this is a system priority class and cannot be deleted"));
@@ -45,19 +44,19 @@ impl Plugin for Priority {
         }
         let name = text(object, "/spec/priorityClassName").to_owned();
         let class = if name.is_empty() {
-            global_default(&lookup::few(server, &PRIORITY_CLASSES))
+            global_default(&lookup::few(&context.storage, &PRIORITY_CLASSES))
         } else {
             let missing = || request.forbidden(format!("no PriorityClass with name {name} was found"));
-            Some(Arc::new(lookup::find(server, &PRIORITY_CLASSES, "", &name).await?.ok_or_else(missing)?))
+            Some(Arc::new(lookup::find(&context.storage, &PRIORITY_CLASSES, "", &name).await?.ok_or_else(missing)?))
         };
         prioritize(object, class.as_deref()).map_err(|why| request.forbidden(why))
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         if !request.is(&PRIORITY_CLASSES) || request.operation == Operation::Delete || object["globalDefault"] != true {
             return Ok(());
         }
-        match global_default(&lookup::few(server, &PRIORITY_CLASSES)) {
+        match global_default(&lookup::few(&context.storage, &PRIORITY_CLASSES)) {
             Some(other) if request.operation == Operation::Create || meta::name(&other) != meta::name(object) => {
                 let name = meta::name(&other);
                 let why = format!("PriorityClass {name} is already marked as default. Only one default can exist");

@@ -20,8 +20,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use self::charges::{Charge, Line, Refusal};
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Groups and plurals of what is never charged.
 const FREE: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
@@ -52,22 +51,23 @@ impl Plugin for ResourceQuota {
         }
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let is_bounded = !self.limited.is_empty() || !lookup::list(server, &RESOURCE_QUOTAS, request.namespace).is_empty();
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        let is_bounded =
+            !self.limited.is_empty() || !lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace).is_empty();
         if !is_bounded || !is_worth_counting(request, object, old) {
             return Ok(());
         }
         let key = request.resource.key;
         let mut extended = ExtendedResources::default();
         if Evaluator::new(key.group, key.plural).is_of_claims() {
-            extended = extended_resources(server, request.namespace, object).await?;
+            extended = extended_resources(context, request.namespace, object).await?;
         }
         let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
-        self.check_covered(server, request, &Change { evaluator, object, old, is_status: false }).await?;
+        self.check_covered(context, request, &Change { evaluator, object, old, is_status: false }).await?;
         let line = self.line(request.namespace);
         let (object, old, is_status) = (object.clone(), old.clone(), request.subresource == "status");
         let charge = Charge { key, object, old, extended, is_status, dry_run: request.dry_run };
-        let verdict = line.pass(&server.storage, request.namespace, charge).await;
+        let verdict = line.pass(&context.storage, request.namespace, charge).await;
         self.forget(request.namespace);
         verdict.map_err(|refusal| match refusal {
             Refusal::Exceeds(why) => request.forbidden(why),
@@ -83,16 +83,16 @@ impl ResourceQuota {
     }
 
     /// Refuses what needs a quota and has none.
-    async fn check_covered(&self, server: &ApiServer, request: &Request<'_>, change: &Change<'_>) -> Result<(), Status> {
+    async fn check_covered(&self, context: &Context, request: &Request<'_>, change: &Change<'_>) -> Result<(), Status> {
         let check = || {
-            let quotas = lookup::list(server, &RESOURCE_QUOTAS, request.namespace);
+            let quotas = lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace);
             quota::check_covered(&self.limited, change, &quotas, Timestamp::now())
         };
         if self.limited.is_empty() || check().is_ok() {
             return Ok(());
         }
         // The quota may have come a moment ago, by another server.
-        server.storage.catch_up().await?;
+        context.storage.catch_up().await?;
         check().map_err(|uncovered| match uncovered {
             Uncovered::Usage(why) => request.forbidden(why),
             Uncovered::Scopes(why) => Status::failure(500, "", why),
@@ -113,13 +113,13 @@ impl ResourceQuota {
 }
 
 /// What tells whether a claim of devices is charged as something else already.
-async fn extended_resources(server: &ApiServer, namespace: &str, claim: &Value) -> Result<ExtendedResources, Status> {
+async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -> Result<ExtendedResources, Status> {
     let (mut claims, mut pod) = (Vec::new(), None);
     if let Some((name, uid)) = quota::made_for(claim) {
-        claims = lookup::list(server, &RESOURCE_CLAIMS, namespace);
-        pod = lookup::find(server, &PODS, namespace, name).await?.filter(|pod| meta::text(pod, "uid") == uid);
+        claims = lookup::list(&context.storage, &RESOURCE_CLAIMS, namespace);
+        pod = lookup::find(&context.storage, &PODS, namespace, name).await?.filter(|pod| meta::text(pod, "uid") == uid);
     }
-    Ok(ExtendedResources::new(&lookup::list(server, &DEVICE_CLASSES, ""), &claims, pod))
+    Ok(ExtendedResources::new(&lookup::list(&context.storage, &DEVICE_CLASSES, ""), &claims, pod))
 }
 
 /// Whether a change can add to what is used: of a running pod only a change of its scope or a resize can.

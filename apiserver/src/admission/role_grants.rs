@@ -5,8 +5,8 @@ use async_trait::async_trait;
 use kontiki_api::status::Status;
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request};
-use crate::{authorization::escalation, service::ApiServer};
+use super::{Context, Operation, Plugin, Request};
+use crate::authorization::escalation;
 
 /// The plugin.
 pub struct RoleGrants;
@@ -27,18 +27,18 @@ impl Plugin for RoleGrants {
             && request.resource.key.group == "rbac.authorization.k8s.io"
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let old = if old.is_null() { None } else { Some(old) };
-        let check = || escalation::check(&server.authorizer.roles(), request.user, &request.resource.key, object, old);
+        let check = || escalation::check(&context.access.authorizer.roles(), request.user, &request.resource.key, object, old);
         // Who may `escalate` or `bind` hands out what it lacks, if those who decide say so.
         let excuse = escalation::excuse(&request.resource.key, request.path_name(), object);
-        if check().is_ok() || server.authorities.allow_at_once(&server.authorizer, request.user, &excuse) {
+        if check().is_ok() || context.access.authorities.allow_at_once(&context.access.authorizer, request.user, &excuse) {
             return Ok(());
         }
         // The role that is bound, or what lets its user do so, may have come a moment ago.
-        server.learn_rules().await;
+        context.access.learn_rules().await;
         let verdict = check();
-        if verdict.is_err() && server.decide(request.user, &excuse).await.is_allowed() { Ok(()) } else { verdict }
+        if verdict.is_err() && context.access.decide(request.user, &excuse).await.is_allowed() { Ok(()) } else { verdict }
     }
 }
 

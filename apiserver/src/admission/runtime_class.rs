@@ -10,8 +10,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup, optional::merge_tolerations};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup, optional::merge_tolerations};
 
 /// The plugin.
 pub struct RuntimeClass;
@@ -26,25 +25,25 @@ impl Plugin for RuntimeClass {
         request.operation == Operation::Create && request.is(&PODS)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
-        let class = find(server, request, pod).await?;
+    async fn mutate(&self, context: &Context, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
+        let class = find(context, request, pod).await?;
         apply(pod, &class).map_err(|why| request.forbidden(why))
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
-        let class = find(server, request, pod).await?;
+    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
+        let class = find(context, request, pod).await?;
         check_overhead(pod, &class).map_err(|why| request.forbidden(why))
     }
 }
 
 /// The class that a pod names; null where it names none.
-async fn find(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Value, Status> {
+async fn find(context: &Context, request: &Request<'_>, pod: &Value) -> Result<Value, Status> {
     let name = text(pod, "/spec/runtimeClassName");
     if name.is_empty() {
         return Ok(Value::Null);
     }
     let missing = || request.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"));
-    lookup::find(server, &RUNTIME_CLASSES, "", name).await?.ok_or_else(missing)
+    lookup::find(&context.storage, &RUNTIME_CLASSES, "", name).await?.ok_or_else(missing)
 }
 
 fn overhead(class: &Value) -> Option<&Value> {

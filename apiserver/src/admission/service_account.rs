@@ -14,8 +14,7 @@ use kontiki_api::{
 use serde_json::{Value, json};
 
 pub(super) use self::secrets::named as names_secrets;
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Account of pods that name none.
 const DEFAULT: &str = "default";
@@ -47,7 +46,7 @@ impl Plugin for ServiceAccount {
         }
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
         if request.operation != Operation::Create {
             return Ok(());
         }
@@ -60,13 +59,13 @@ impl Plugin for ServiceAccount {
         }
         let name = text(pod, "/spec/serviceAccountName").to_owned();
         pod["spec"]["serviceAccount"] = json!(name);
-        let account = find(server, request, &name).await?;
+        let account = find(context, request, &name).await?;
         let suffix: String = (0..5).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect();
         mount(pod, &account, &suffix);
         Ok(())
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
         if is_mirror(pod) {
             return check_mirror(pod).map_err(|why| request.forbidden(why));
         }
@@ -75,17 +74,17 @@ impl Plugin for ServiceAccount {
             let why = format!("no service account specified for pod {}/{}", request.namespace, request.name);
             return Err(request.forbidden(why));
         }
-        let account = find(server, request, name).await?;
+        let account = find(context, request, name).await?;
         let ephemeral = request.operation == Operation::Update;
         secrets::check(pod, &account, ephemeral).map_err(|why| request.forbidden(why))
     }
 }
 
 /// The account, which in a new namespace may take a moment to come.
-async fn find(server: &ApiServer, request: &Request<'_>, name: &str) -> Result<Value, Status> {
+async fn find(context: &Context, request: &Request<'_>, name: &str) -> Result<Value, Status> {
     let attempts = if name == DEFAULT { ATTEMPTS } else { 1 };
     for attempt in 1..=attempts {
-        if let Some(account) = lookup::find(server, &SERVICE_ACCOUNTS, request.namespace, name).await? {
+        if let Some(account) = lookup::find(&context.storage, &SERVICE_ACCOUNTS, request.namespace, name).await? {
             return Ok(account);
         }
         if attempt < attempts {

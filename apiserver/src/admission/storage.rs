@@ -9,8 +9,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request, defaults::newest_default, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, defaults::newest_default, lookup};
 
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const DEFAULT_CLASS: [&str; 2] =
@@ -29,12 +28,12 @@ impl Plugin for DefaultStorageClass {
         request.operation == Operation::Create && request.is(&PERSISTENT_VOLUME_CLAIMS)
     }
 
-    async fn mutate(&self, server: &ApiServer, _: &Request<'_>, claim: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, _: &Request<'_>, claim: &mut Value, _: &Value) -> Result<(), Status> {
         let named = claim.at("/spec/storageClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(claim, BETA_CLASS).is_some() {
             return Ok(());
         }
-        if let Some(class) = newest_default(&lookup::list(server, &STORAGE_CLASSES, ""), &DEFAULT_CLASS) {
+        if let Some(class) = newest_default(&lookup::list(&context.storage, &STORAGE_CLASSES, ""), &DEFAULT_CLASS) {
             claim["spec"]["storageClassName"] = json!(class);
         }
         Ok(())
@@ -54,12 +53,12 @@ impl Plugin for PersistentVolumeClaimResize {
         request.operation == Operation::Update && request.is(&PERSISTENT_VOLUME_CLAIMS)
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
         let size = |claim: &Value| claim.at("/spec/resources/requests/storage").map(Amount::parse).unwrap_or_default();
         if size(new).quantity <= size(old).quantity {
             return Ok(());
         }
-        let class = lookup::find(server, &STORAGE_CLASSES, "", class_of(new)).await?;
+        let class = lookup::find(&context.storage, &STORAGE_CLASSES, "", class_of(new)).await?;
         check_growth(new, old, class.as_ref()).map_err(|why| request.forbidden(why))
     }
 }
@@ -92,7 +91,7 @@ impl Plugin for StorageObjectInUseProtection {
         request.operation == Operation::Create && protection(request).is_some()
     }
 
-    async fn mutate(&self, _: &ApiServer, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         if let Some(finalizer) = protection(request) {
             protect(object, finalizer);
         }

@@ -4,8 +4,7 @@ use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::PODS, status::Status};
 use serde_json::{Value, json};
 
-use super::{Operation, Plugin, Request};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request};
 
 const FAILING: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
@@ -37,7 +36,7 @@ impl Plugin for DefaultTolerationSeconds {
         matches!(request.operation, Operation::Create | Operation::Update) && request.is(&PODS)
     }
 
-    async fn mutate(&self, _: &ApiServer, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         tolerate(object, self.0);
         Ok(())
     }

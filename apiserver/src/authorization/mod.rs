@@ -5,6 +5,7 @@
 //! Invariant: anything that no rule allows is denied, and users cannot grant permissions that they lack unless they hold
 //! `escalate` or `bind`.
 
+mod access;
 mod attributes;
 pub mod authorities;
 mod authorizer;
@@ -20,6 +21,7 @@ pub mod reviews;
 pub mod rules;
 pub mod webhook;
 
+pub use access::Access;
 pub use attributes::{Attributes, Decision, Failure};
 pub use authorities::{Authorities, Authority};
 pub use authorizer::{Authorizer, Rules};

@@ -16,21 +16,12 @@ use serde_json::Value;
 
 use crate::{
     addresses::{self, Choice, NODE_PORTS_PREFIX, Refusal, ServiceNetwork},
-    admission::Request,
     service::ApiServer,
     storage::{Guard, Seen, keys, store_failure},
 };
 
 /// How often another choice is made.
 const ATTEMPTS: u32 = 32;
-
-/// Fills in what follows from the cluster's networks: which families a Service has addresses of.
-pub fn complete(server: &ApiServer, service: &mut Value, old: Option<&Value>) -> Result<(), Status> {
-    let families: Vec<_> = server.options.service_networks.iter().map(ServiceNetwork::family).collect();
-    let name = meta::name(service).to_owned();
-    let completed = kinds::service::complete(service, old, &families);
-    completed.map_err(|errors| Status::invalid(SERVICES.group, SERVICES.kind, &name, &errors))
-}
 
 /// What one write of a Service chooses.
 pub struct Allocation<'a> {
@@ -55,6 +46,14 @@ impl<'a> Allocation<'a> {
             ports: BTreeSet::new(),
             attempts: 0,
         }
+    }
+
+    /// Sets the IP families of a Service from the cluster's Service networks.
+    pub fn complete(&self, service: &mut Value, old: Option<&Value>) -> Result<(), Status> {
+        let families: Vec<_> = self.server.options.service_networks.iter().map(ServiceNetwork::family).collect();
+        let name = meta::name(service).to_owned();
+        let completed = kinds::service::complete(service, old, &families);
+        completed.map_err(|errors| Status::invalid(SERVICES.group, SERVICES.kind, &name, &errors))
     }
 
     /// Fills in what a Service lacks and says which keys its write takes and gives back. Nobody is refused for a network of which
@@ -125,37 +124,6 @@ impl<'a> Allocation<'a> {
         let found = self.server.storage.kv.range(request).await.map_err(|error| store_failure(&error))?;
         let seen = Seen { prefix: NODE_PORTS_PREFIX, revision: found.header.map_or(0, |header| header.revision) };
         Ok((found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect(), seen))
-    }
-}
-
-/// What a new object is given; nothing, unless it is a Service.
-#[derive(Default)]
-pub struct Given<'a> {
-    /// The keys that its creation takes.
-    pub guard: Guard,
-    /// Who chose them, and the Service as it was before.
-    chosen: Option<(Allocation<'a>, Value)>,
-}
-
-impl<'a> Given<'a> {
-    /// Fills in what a new object lacks.
-    pub async fn to(object: &mut Value, server: &'a ApiServer, request: &Request<'_>) -> Result<Self, Status> {
-        if request.resource.key != SERVICES {
-            return Ok(Self::default());
-        }
-        let (allocation, asked) = (Allocation::new(server, request.dry_run), object.clone());
-        Ok(Self { guard: Box::pin(allocation.guard(object, None)).await?, chosen: Some((allocation, asked)) })
-    }
-
-    /// The object with another choice, after somebody else was faster. Errors are those of [`Allocation::lost`].
-    pub async fn again(&mut self, refusals: Vec<Refusal>) -> Result<Value, Status> {
-        let Some((allocation, asked)) = &mut self.chosen else {
-            return Err(Status::internal_error("a key was taken that nobody has asked for"));
-        };
-        allocation.lost(meta::name(asked), refusals).await?;
-        let mut service = asked.clone();
-        self.guard = allocation.guard(&mut service, None).await?;
-        Ok(service)
     }
 }
 

@@ -152,7 +152,7 @@ pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource,
             changed => return changed,
         }
         let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
-        server.authorize(&call.user, &attributes).await?;
+        server.access.authorize(&call.user, &attributes).await?;
         let object = merge(None)?;
         if !meta::uid(&object).is_empty() {
             let why = format!(

@@ -6,19 +6,18 @@ use kontiki_api::{
     managed,
     object::{self, Pointer, meta},
     registry::Resource,
-    resources::{NAMESPACES, SERVICES},
+    resources::NAMESPACES,
     status::Status,
 };
 use serde_json::{Value, json};
 
 use super::{
-    allocation::{self, Allocation},
+    hooks::{Hooks, on_remove},
     ownership,
     write::{Owners, Part, dedup_owners, refuse},
 };
 use crate::{
-    addresses,
-    admission::{Request, namespace},
+    admission::Request,
     metrics::cel,
     service::ApiServer,
     storage::{Guard, keys},
@@ -44,8 +43,7 @@ pub(super) struct Decided {
 
 impl Change<'_> {
     /// What becomes of an object when `new` was asked for in place of `old`: admitted, prepared, validated, admitted.
-    pub async fn decide(&self, mut new: Value, old: &Value, allocation: &Allocation<'_>) -> Result<Decided, Status> {
-        let key = &self.resource.key;
+    pub async fn decide(&self, mut new: Value, old: &Value, hooks: &Hooks<'_>) -> Result<Decided, Status> {
         self.check_preconditions(&new, old)?;
         if matches!(meta::resource_version(&new), "" | "0") {
             meta::copy(&mut new, old, "resourceVersion");
@@ -57,12 +55,9 @@ impl Change<'_> {
             Owners::Applied => Vec::new(),
         };
         let admission = &self.server.admission;
-        admission.mutate(self.server, self.request, &mut new, old).await?;
+        admission.mutate(self.request, &mut new, old).await?;
         dedup_owners(&mut new, true).into_iter().for_each(|warning| self.request.warn(warning));
-        let has_addresses = *key == SERVICES && self.part == Part::Main;
-        if has_addresses {
-            allocation::complete(self.server, &mut new, Some(old))?;
-        }
+        hooks.complete(&mut new, Some(old))?;
         let owners = meta::remove(&mut new, "managedFields");
         errors.extend(self.prepare(&mut new, old));
         match owners {
@@ -79,12 +74,8 @@ impl Change<'_> {
         }
         managed::keep_times(old, &mut new);
         let is_last = meta::is_deleting(&new) && is_finished(self.resource, &new);
-        let guard = match (is_last, has_addresses) {
-            (true, _) => released(self.resource, old),
-            (false, true) => Box::pin(allocation.guard(&mut new, Some(old))).await?,
-            (false, false) => Guard::default(),
-        };
-        admission.validate(self.server, self.request, &new, old).await?;
+        let guard = if is_last { on_remove(self.resource, old) } else { hooks.begin_update(&mut new, old).await? };
+        admission.validate(self.request, &new, old).await?;
         Ok(Decided { object: new, guard, is_last })
     }
 
@@ -166,15 +157,6 @@ pub(super) fn other_object(resource: &Resource, sent: &Value, found: &str) -> St
          Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
     );
     Status::conflict(resource.key.group, resource.key.plural, name, &why)
-}
-
-/// The keys that go with an object.
-pub(super) fn released(resource: &Resource, object: &Value) -> Guard {
-    match resource.key {
-        SERVICES => addresses::release(object),
-        NAMESPACES => namespace::release(object),
-        _ => Guard::default(),
-    }
 }
 
 /// Whether an object whose deletion was asked for waits for nobody any more.

@@ -11,6 +11,7 @@ pub mod component_status;
 pub mod delete;
 pub mod encode;
 pub mod health;
+mod hooks;
 mod itself;
 mod options;
 pub mod ownership;

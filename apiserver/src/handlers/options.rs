@@ -39,7 +39,7 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
         _ => {}
     }
     errors.extend(validate_manager(named, "fieldManager"));
-    let dry_run = dry_run(call).unwrap_or_else(|error| {
+    let dry_run = call.dry_run_option().unwrap_or_else(|error| {
         errors.push(error);
         false
     });
@@ -53,24 +53,4 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
     }
     let agent = call.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     Ok(WriteOptions { dry_run, validation, manager: default_manager(named, agent), force: info.flag("force") })
-}
-
-/// Whether nothing is to be stored.
-///
-/// # Errors
-/// Another word than `All`.
-pub fn dry_run(call: &Call) -> Result<bool, FieldError> {
-    let given: Vec<&str> = call.info.every("dryRun").collect();
-    check_dry_run(&given).map(|()| !given.is_empty())
-}
-
-/// Refuses words that ask for another kind of dry run than there is.
-///
-/// # Errors
-/// Another word than `All`.
-pub fn check_dry_run(given: &[&str]) -> Result<(), FieldError> {
-    if given.iter().all(|word| *word == "All") {
-        return Ok(());
-    }
-    Err(FieldError::not_supported("dryRun", &given.into(), &["All"]))
 }

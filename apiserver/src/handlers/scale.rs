@@ -20,7 +20,9 @@ use serde_json::{Map, Value, json};
 
 use super::{
     apply::{self, Target},
-    body, encode, options, write,
+    body, encode,
+    hooks::unexpected_conflict,
+    options, write,
 };
 use crate::{
     admission::{Operation, Request},
@@ -184,7 +186,7 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
                 let scale = shown.unwrap_or_else(|| scale_of(resource, &encoded.value()));
                 return encode::value_in(StatusCode::OK, &scale, &accepted);
             }
-            Some(Written::Taken(_)) => return Err(Status::internal_error("a scale takes no addresses")),
+            Some(Written::Taken(_)) => return Err(unexpected_conflict()),
         }
     }
 }
@@ -221,10 +223,10 @@ async fn admitted(
     before: &Value,
     mut scale: Value,
 ) -> Result<Value, Status> {
-    server.admission.mutate(server, request, &mut scale, before).await?;
+    server.admission.mutate(request, &mut scale, before).await?;
     let old = scale_of(request.resource, &object);
     let object = scaled(request.resource, object, before, &scale)?;
-    server.admission.validate(server, request, &scale_of(request.resource, &object), &old).await?;
+    server.admission.validate(request, &scale_of(request.resource, &object), &old).await?;
     Ok(object)
 }
 

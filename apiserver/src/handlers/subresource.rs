@@ -34,7 +34,7 @@ pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) 
     check_target(&binding)?;
     let now = Timestamp::now();
     let request = Request::of(call, resource, Operation::Create, name)?;
-    server.admission.admit(server, &request, &mut binding, &Value::Null).await?;
+    server.admission.admit(&request, &mut binding, &Value::Null).await?;
     if request.dry_run {
         let pod = server.storage.get(pods, request.namespace, name).await?.encoded.value();
         bound(pod, &binding, now)?;

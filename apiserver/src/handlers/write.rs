@@ -7,16 +7,16 @@ use kontiki_api::{
     object::{self, Encoded, meta},
     patch::{self, PatchType},
     registry::Resource,
-    resources::SERVICES,
     status::{Status, StatusDetails},
 };
 use serde_json::Value;
 
 use super::{
-    allocation::{self, Allocation, Given},
     apply, body,
     change::{Change, Decided, other_object},
-    encode, options, ownership,
+    encode,
+    hooks::Hooks,
+    options, ownership,
 };
 use crate::{
     admission::{Operation, Request, namespace},
@@ -25,7 +25,7 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Outcome, Written, is_too_large, taken},
+    storage::{Guard, Outcome, Written, is_too_large, taken},
 };
 
 /// How often another name is made up.
@@ -66,17 +66,6 @@ impl Part {
             Self::Named(name) => name,
         }
     }
-}
-
-/// Whether nothing is to be stored.
-pub fn is_dry_run(call: &Call) -> Result<bool, Status> {
-    let kind = match call.info.verb.as_str() {
-        "create" => "CreateOptions",
-        "update" => "UpdateOptions",
-        "patch" => "PatchOptions",
-        _ => "DeleteOptions",
-    };
-    options::dry_run(call).map_err(|error| Status::invalid("meta.k8s.io", kind, "", &[error]))
 }
 
 /// How the owners of fields are noted.
@@ -132,15 +121,14 @@ pub async fn create_object(
     let (asked, base) = (meta::name(&object).to_owned(), meta::text(&object, "generateName").to_owned());
     let mut request = Request::of(call, resource, Operation::Create, &asked)?;
     request.generate_name = &base;
-    server.admission.mutate(server, &request, &mut object, &Value::Null).await?;
+    server.admission.mutate(&request, &mut object, &Value::Null).await?;
     call.warnings.extend(dedup_owners(&mut object, true));
     check_namespace(&mut object, resource, &call.info.namespace)?;
     object::before_create(&mut object, &uuid::Uuid::new_v4().to_string(), rand::random(), now);
     let name = meta::name(&object).to_owned();
     request.name = &name;
-    if resource.key == SERVICES {
-        allocation::complete(server, &mut object, None)?;
-    }
+    let mut hooks = Hooks::of(server, &request);
+    hooks.complete(&mut object, None)?;
     if strategy.has_generation() {
         meta::set(&mut object, "generation", 1);
     }
@@ -150,14 +138,14 @@ pub async fn create_object(
     errors.extend(resource.strategy.validate_version(&object, None));
     refuse(resource, &object, &errors)?;
     call.warnings.extend(strategy.warnings(&object, None));
-    let given = Given::to(&mut object, server, &request).await?;
-    server.admission.validate(server, &request, &object, &Value::Null).await?;
+    let guard = hooks.begin_create(&mut object).await?;
+    server.admission.validate(&request, &object, &Value::Null).await?;
     // The store is the last to refuse, in Kubernetes too.
-    if has_version && !is_dry_run(call)? {
+    if has_version && !call.is_dry_run()? {
         return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
     }
     let is_generated = !meta::text(&object, "generateName").is_empty();
-    let stored = store_new(server, &request, object, given, matches!(owners, Owners::Written(_))).await;
+    let stored = store_new(server, &request, object, guard, &mut hooks, matches!(owners, Owners::Written(_))).await;
     let encoded = stored.map_err(|status| if is_generated { status.of_generated_name() } else { status })?;
     encode::object(StatusCode::CREATED, resource, &encoded, &accepted, encode::include_object(&call.info)?)
 }
@@ -178,7 +166,8 @@ async fn store_new(
     server: &ApiServer,
     request: &Request<'_>,
     mut object: Value,
-    mut given: Given<'_>,
+    mut guard: Guard,
+    hooks: &mut Hooks<'_>,
     may_lose_owners: bool,
 ) -> Result<Encoded, Status> {
     if request.dry_run {
@@ -187,18 +176,18 @@ async fn store_new(
     let (resource, holds) = (request.resource, request.take_conditions());
     loop {
         let mut new = server.storage.prepare(resource, object).await?;
-        let mut created = server.storage.create(resource, &new, &given.guard, &holds).await;
+        let mut created = server.storage.create(resource, &new, &guard, &holds).await;
         if may_lose_owners && created.as_ref().is_err_and(is_too_large) {
             let mut lighter = new.value();
             meta::remove(&mut lighter, "managedFields");
             new = Box::pin(server.storage.prepare(resource, lighter)).await?;
-            created = Box::pin(server.storage.create(resource, &new, &given.guard, &holds)).await;
+            created = Box::pin(server.storage.create(resource, &new, &guard, &holds)).await;
         }
         match created? {
-            None => return Err(namespace::ended(server, request).await),
+            None => return Err(namespace::ended(server.admission.context(), request).await),
             Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => return Ok(encoded),
             // Admission is not asked about the next choice: a quota would be charged twice.
-            Some(Written::Taken(refusals)) => object = Box::pin(given.again(refusals)).await?,
+            Some(Written::Taken(refusals)) => (object, guard) = Box::pin(hooks.retry_create(refusals)).await?,
         }
     }
 }
@@ -287,7 +276,7 @@ async fn create_by_update(
     owners: Owners<'_>,
 ) -> Result<Response<Body>, Status> {
     let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
-    server.authorize(&call.user, &attributes).await?;
+    server.access.authorize(&call.user, &attributes).await?;
     if !meta::uid(&object).is_empty() {
         return Err(other_object(resource, &object, ""));
     }
@@ -338,12 +327,12 @@ pub async fn change_with(
     let accepted = negotiate::accept(&call.headers, resource)?;
     let request = Request::of(call, resource, Operation::Update, &call.info.name)?;
     let change = Change { server, resource, part, owners, request: &request };
-    let mut allocation = Allocation::new(server, request.dry_run);
+    let mut hooks = Hooks::of(server, &request);
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let mut has_owners = true;
     let (written, shown) = loop {
         let mut decided = match compute(transaction.object()) {
-            Ok(new) => change.decide(new, transaction.object(), &allocation).await,
+            Ok(new) => change.decide(new, transaction.object(), &hooks).await,
             Err(status) => Err(status),
         };
         if !has_owners && let Ok(decided) = &mut decided {
@@ -364,7 +353,7 @@ pub async fn change_with(
         }
         match committed? {
             None => {}
-            Some(Written::Taken(refusals)) => allocation.lost(request.name, refusals).await?,
+            Some(Written::Taken(refusals)) => hooks.retry_update(request.name, refusals).await?,
             Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => break (encoded, shown),
         }
     };

@@ -31,8 +31,8 @@ use crate::{
         tls::{self, Trust},
     },
     response::{self, Body},
-    server::prepare,
     service::{ApiServer, Call},
+    tcp::prepare,
 };
 
 /// A node that does not answer the connection is given up after this time.

@@ -6,16 +6,12 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, future::BoxFuture};
+use futures::future::BoxFuture;
 use http::{HeaderValue, Method, header};
-use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
 
-use super::{ANSWER_BYTES_MAX, Answer, Target};
-use crate::{
-    audit::Notes,
-    service::{ApiServer, Call},
-};
+use super::{Answer, Target};
+use crate::call::Call;
 
 /// Whether a target is the API.
 pub(super) fn is_meant(target: &Target) -> bool {
@@ -30,20 +26,8 @@ type Ask = dyn Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + S
 pub struct Loopback(Arc<OnceLock<Box<Ask>>>);
 
 impl Loopback {
-    /// Leads to a server as long as there is one.
-    pub fn lead_to(&self, server: &Arc<ApiServer>) {
-        let server = Arc::downgrade(server);
-        let ask = move |call: Call| {
-            let server = server.upgrade();
-            let answered = async move {
-                let server = server.ok_or("the server is shutting down")?;
-                let (head, body) = server.handle(call, Notes::default()).await.into_parts();
-                let body = Limited::new(body.map_err(plain), ANSWER_BYTES_MAX).collect().await;
-                let body = body.map_err(|error| error.to_string())?.to_bytes();
-                Ok(Answer { code: head.status, headers: head.headers, body })
-            };
-            answered.boxed()
-        };
+    /// Sets the function that serves loopback requests.
+    pub fn lead_to(&self, ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static) {
         // A storage has one server, and no other comes after it.
         let _ = self.0.set(Box::new(ask));
     }
@@ -62,9 +46,4 @@ impl Loopback {
         let answered = tokio::time::timeout(deadline, ask(call)).await;
         answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
     }
-}
-
-/// An error of a type of its own: of one in a box the compiler cannot tell that it may go to another thread.
-fn plain(error: Box<dyn std::error::Error + Send + Sync + '_>) -> std::io::Error {
-    std::io::Error::other(error.to_string())
 }

@@ -46,7 +46,7 @@ pub use self::{
     credentials::{Credential, Credentials},
     resolve::{addresses, slices},
 };
-use crate::{server::prepare, storage::Storage};
+use crate::{storage::Storage, tcp::prepare};
 
 /// How long a connection may take to come about.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);

@@ -20,8 +20,7 @@ use super::{
     select::{Bound, select},
 };
 use crate::{
-    admission::{Plugin, Request},
-    service::ApiServer,
+    admission::{Context, Plugin, Request},
     webhook::{Concerns, authorizer::Rights, conditions, from_version, in_version, keep_kind, matching, namespace_of},
 };
 
@@ -99,22 +98,22 @@ impl Plugin for MutatingAdmissionPolicy {
         !matching::is_beyond_policies(request)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if object.is_null() {
             return Ok(());
         }
         let keys = (&MUTATING_ADMISSION_POLICIES, &MUTATING_ADMISSION_POLICY_BINDINGS);
-        let bound = select(server, keys, &self.0, request, object, old).await;
+        let bound = select(context, keys, &self.0, request, object, old).await;
         if bound.is_empty() {
             return Ok(());
         }
-        let (mut hooks, rights) = (request.hooks(self.name(), object), Rights::of(server));
+        let (mut hooks, rights) = (request.hooks(self.name(), object), Rights::of(context));
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
             if !hooks.has_say(&name) {
                 continue;
             }
-            let Some(changed) = Box::pin(apply(server, request, &bound, &rights, object, old)).await? else { continue };
+            let Some(changed) = Box::pin(apply(context, request, &bound, &rights, object, old)).await? else { continue };
             if bound.policy["spec"]["reinvocationPolicy"] == "IfNeeded" {
                 hooks.wait(name);
             }
@@ -130,7 +129,7 @@ impl Plugin for MutatingAdmissionPolicy {
 
 /// Applies one policy, if it has a say; whether it has changed the object.
 async fn apply(
-    server: &ApiServer,
+    context: &Context,
     request: &Request<'_>,
     bound: &Bound,
     rights: &Arc<Rights>,
@@ -138,18 +137,18 @@ async fn apply(
     old: &Value,
 ) -> Result<Option<bool>, Status> {
     let own = request.resource;
-    let seen = in_version(server, own, bound.matched, object).await?;
-    let old = in_version(server, own, bound.matched, old).await?;
-    let namespace = namespace_of(server, request);
+    let seen = in_version(context, own, bound.matched, object).await?;
+    let old = in_version(context, own, bound.matched, old).await?;
+    let namespace = namespace_of(context, request);
     let made = || run(request, bound, rights, (&seen, &old), namespace.as_ref());
-    let mut made = match rights.evaluate(server, made).await {
+    let mut made = match rights.evaluate(context, made).await {
         Ok(Some(made)) => made,
         Ok(None) => return Ok(None),
         Err(error) => return Err(denied(request, bound, &error)),
     };
     keep_kind(&mut made, &seen)?;
     refuse_unknown_fields(bound.matched, &made, &seen)?;
-    let made = from_version(server, own, bound.matched, made).await?;
+    let made = from_version(context, own, bound.matched, made).await?;
     let changed = made != *object;
     *object = made;
     Ok(Some(changed))

@@ -11,8 +11,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use crate::{
-    admission::{Request, lookup},
-    service::ApiServer,
+    admission::{Context, Request, lookup},
     storage::keys,
     webhook::{Concerns, matching::Matcher},
 };
@@ -51,7 +50,7 @@ impl Bound {
 
 /// Everything that applies, in the order of the policies' names.
 pub async fn select(
-    server: &ApiServer,
+    context: &Context,
     kinds: (&ResourceKey, &ResourceKey),
     concerns: &Concerns,
     request: &Request<'_>,
@@ -59,8 +58,8 @@ pub async fn select(
     old: &Value,
 ) -> Vec<Bound> {
     let mut bound = Vec::new();
-    for (policy, binding, matched) in applying(server, kinds, concerns, request, object, old) {
-        let parameters = Box::pin(parameters(server, &policy, &binding, request)).await;
+    for (policy, binding, matched) in applying(context, kinds, concerns, request, object, old) {
+        let parameters = Box::pin(parameters(context, &policy, &binding, request)).await;
         bound.push(Bound { policy, binding, matched, parameters });
     }
     bound
@@ -68,18 +67,18 @@ pub async fn select(
 
 /// The policies and bindings that match, with the resource as which they do.
 fn applying(
-    server: &ApiServer,
+    context: &Context,
     (policies, bindings): (&ResourceKey, &ResourceKey),
     concerns: &Concerns,
     request: &Request<'_>,
     object: &Value,
     old: &Value,
 ) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
-    let policies = lookup::few(server, policies);
+    let policies = lookup::few(&context.storage, policies);
     if !concerns.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
         return Vec::new();
     }
-    let (bindings, matcher) = (lookup::few(server, bindings), Matcher::new(server, request));
+    let (bindings, matcher) = (lookup::few(&context.storage, bindings), Matcher::new(context, request));
     let mut bound = Vec::new();
     for policy in policies.iter() {
         let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };
@@ -112,14 +111,14 @@ fn lets_in(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
 }
 
 /// The parameters that a binding refers to, in the version that its policy names.
-async fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
+async fn parameters(context: &Context, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
     let (kind, reference) = (&policy["spec"]["paramKind"], &binding["spec"]["paramRef"]);
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
     let (api_version, kind) = (text(kind, "apiVersion"), text(kind, "kind"));
-    let custom = || server.storage.caches.custom.find_kind(&api_version, &kind);
+    let custom = || context.storage.caches.custom.find_kind(&api_version, &kind);
     let resource = registry::find_kind(&api_version, &kind).or_else(custom);
     let resource = resource.ok_or_else(|| {
         format!("failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
@@ -135,7 +134,7 @@ async fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request
         (true, own) if own.is_empty() => asked.to_owned(),
         (true, own) => own,
     };
-    let cache = server.storage.caches.of(resource).ok_or("params are not cached")?;
+    let cache = context.storage.caches.of(resource).ok_or("params are not cached")?;
     let name = text(reference, "name");
     let found: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
@@ -147,7 +146,7 @@ async fn parameters(server: &ApiServer, policy: &Value, binding: &Value, request
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
         return binding_fails("no params found for policy binding with `Deny` parameterNotFoundAction");
     }
-    match server.storage.serve_all(resource, found).await {
+    match context.storage.serve_all(resource, found).await {
         Ok(served) => Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect()),
         Err(status) => binding_fails(&status.message),
     }

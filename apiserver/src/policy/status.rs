@@ -2,7 +2,7 @@
 //!
 //! Every server does this; what they find is the same, and once it is written nobody writes it again.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use kontiki_api::{
     expressions::typecheck,
@@ -14,19 +14,16 @@ use kontiki_api::{
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    service::ApiServer,
-    storage::{Guard, Outcome},
-};
+use crate::storage::{Guard, Outcome, Storage};
 
 /// Wait before what failed is tried again.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Follows the policies until `cancel`.
-pub async fn run(server: Arc<ApiServer>, cancel: CancellationToken) {
+pub async fn run(storage: Storage, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
-    let Some(cache) = server.storage.caches.of(resource) else { return };
-    let mut news = server.storage.caches.news_of(&[VALIDATING_ADMISSION_POLICIES]);
+    let Some(cache) = storage.caches.of(resource) else { return };
+    let mut news = storage.caches.news_of(&[VALIDATING_ADMISSION_POLICIES]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let changes = cache.version();
@@ -35,7 +32,7 @@ pub async fn run(server: Arc<ApiServer>, cancel: CancellationToken) {
             unfinished = false;
             let policies: Vec<Value> = cache.snapshot().values().map(|object| object.encoded.value()).collect();
             for policy in policies.iter().filter(|policy| is_due(policy)) {
-                if let Err(status) = tell(&server, resource, policy).await {
+                if let Err(status) = tell(&storage, resource, policy).await {
                     tracing::debug!(policy = meta::name(policy), %status, "the status of a policy waits");
                     unfinished |= status.code != 404;
                 }
@@ -52,8 +49,8 @@ fn is_due(policy: &Value) -> bool {
     policy["status"]["observedGeneration"].as_i64().unwrap_or_default() < meta::generation(policy)
 }
 
-async fn tell(server: &ApiServer, resource: &'static Resource, policy: &Value) -> Result<(), Status> {
-    let table = server.storage.caches.custom.table();
+async fn tell(storage: &Storage, resource: &'static Resource, policy: &Value) -> Result<(), Status> {
+    let table = storage.caches.custom.table();
     let served = registry::with_custom(&table.resources);
     let change = |mut current: Value| {
         if is_due(&current) {
@@ -64,7 +61,7 @@ async fn tell(server: &ApiServer, resource: &'static Resource, policy: &Value) -
         }
         Ok(Outcome::Store(current, Guard::default()))
     };
-    server.storage.change(resource, "", meta::name(policy), change).await.map(|_| ())
+    storage.change(resource, "", meta::name(policy), change).await.map(|_| ())
 }
 
 #[cfg(test)]

@@ -17,9 +17,8 @@ use super::{
     select::{Bound, select},
 };
 use crate::{
-    admission::{Plugin, Request},
+    admission::{Context, Plugin, Request},
     metrics::admission::observe_policy,
-    service::ApiServer,
     webhook::{Concerns, authorizer::Rights, conditions, in_version, matching, namespace_of},
 };
 
@@ -157,13 +156,13 @@ impl Plugin for ValidatingAdmissionPolicy {
         !matching::is_beyond_policies(request)
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
-        let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), Rights::of(server));
+        let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), Rights::of(context));
         // The first refusal is told, warnings and annotations are those of all.
-        for bound in select(server, keys, &self.0, request, object, old).await {
+        for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();
-            let answer = Box::pin(ask(server, request, &bound, &rights, (object, old), &mut annotations)).await;
+            let answer = Box::pin(ask(context, request, &bound, &rights, (object, old), &mut annotations)).await;
             observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);
             allowed = allowed.and(answer);
         }
@@ -174,15 +173,15 @@ impl Plugin for ValidatingAdmissionPolicy {
 
 /// Evaluates a policy on the object in the version for which it was written.
 async fn ask(
-    server: &ApiServer,
+    context: &Context,
     request: &Request<'_>,
     bound: &Bound,
     rights: &Arc<Rights>,
     (object, old): (&Value, &Value),
     annotations: &mut Annotations,
 ) -> Result<(), Status> {
-    let object = in_version(server, request.resource, bound.matched, object).await?;
-    let old = in_version(server, request.resource, bound.matched, old).await?;
+    let object = in_version(context, request.resource, bound.matched, object).await?;
+    let old = in_version(context, request.resource, bound.matched, old).await?;
     let ignores = bound.ignores_failures();
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters,
@@ -190,12 +189,12 @@ async fn ask(
         // Whatever a binding wants done about refusals.
         Err(error) => return Err(denied(request, bound, &Refusal::failed(error.clone()))),
     };
-    let namespace = namespace_of(server, request);
+    let namespace = namespace_of(context, request);
     let base = conditions::variables(rights, request, bound.matched, &object, &old, namespace.as_ref());
     // The first refusal is told; what is to be warned of or written down is so all the same.
     let mut allowed = Ok(());
     for params in parameters {
-        let verdict = rights.evaluate(server, || say(&bound.policy, &base, params, ignores)).await;
+        let verdict = rights.evaluate(context, || say(&bound.policy, &base, params, ignores)).await;
         for refusal in &verdict.refusals {
             allowed = allowed.and(enforce(request, bound, refusal));
         }

@@ -15,8 +15,8 @@ use tokio_rustls::TlsConnector;
 use super::{passthrough::Outgoing, target::Target};
 use crate::{
     outbound::tls::{self, Trust},
-    server::prepare,
     service::ApiServer,
+    tcp::prepare,
 };
 
 /// How long a connection may take to come about.

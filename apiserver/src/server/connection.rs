@@ -13,12 +13,8 @@ use hyper_util::{
 };
 use jiff::Timestamp;
 use kontiki_store::gathering::Gathering;
-use rustix::net::sockopt;
 use rustls_pki_types::UnixTime;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -43,9 +39,6 @@ const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 /// A connection without a request for this long is asked to go, as kube-apiserver does it: clients close theirs by then.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long a silent connection is left in peace, and then how long and how often its other side is asked for a sign of life:
-/// one that lost its power never says that it is gone.
-const SIGNS_OF_LIFE: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(15), 9);
 /// Headers of one request over HTTP/1.1, for which room is made each time. A proxy names each group of a user in one; nobody is in
 /// more groups than some thousand.
 const HEADERS_MAX: usize = 2000;
@@ -71,22 +64,6 @@ pub(super) struct Server {
     pub grpc: Grpc,
     /// Whose port it came in by, if not the API's.
     pub component: Option<Component>,
-}
-
-/// Prepares a socket: small messages go out at once, and it is noticed when the other side has vanished.
-pub(crate) fn prepare(stream: &TcpStream) {
-    let (after, every, times) = SIGNS_OF_LIFE;
-    let set = || {
-        stream.set_nodelay(true)?;
-        sockopt::set_tcp_keepidle(stream, after)?;
-        sockopt::set_tcp_keepintvl(stream, every)?;
-        sockopt::set_tcp_keepcnt(stream, times)?;
-        std::io::Result::Ok(sockopt::set_socket_keepalive(stream, true)?)
-    };
-    // A connection that is slower than it could be still works.
-    if let Err(error) = set() {
-        tracing::debug!(%error, "cannot set TCP socket options; using the system defaults");
-    }
 }
 
 /// Serves a connection that was accepted.

@@ -28,6 +28,12 @@ use crate::{
 const FLOW_SCHEMA_UID: &str = "x-kubernetes-pf-flowschema-uid";
 const PRIORITY_LEVEL_UID: &str = "x-kubernetes-pf-prioritylevel-uid";
 
+/// Records a failure in the audit event and encodes it in the media type that the client accepts.
+fn error_response(call: &Call, status: &Status) -> Response<Body> {
+    call.told(status);
+    encode::status(status, &negotiate::accept_status(&call.headers))
+}
+
 impl ApiServer {
     /// Answers a request, whatever happens to it.
     pub(crate) async fn handle(&self, mut call: Call, notes: Notes) -> Response<Body> {
@@ -40,11 +46,14 @@ impl ApiServer {
         let work = std::panic::AssertUnwindSafe(self.admitted(&mut call)).catch_unwind();
         let mut response = match work.await {
             Ok(Ok(response)) => response,
-            Ok(Err(status)) => call.refused(&status),
+            Ok(Err(status)) => error_response(&call, &status),
             Err(_) => {
                 self.counters.count_panic();
                 call.entry.iter().for_each(|entry| entry.panicked());
-                call.refused(&Status::internal_error("this request caused apiserver to panic. Look in the logs for details"))
+                error_response(
+                    &call,
+                    &Status::internal_error("this request caused apiserver to panic. Look in the logs for details"),
+                )
             }
         };
         call.warnings.write(response.headers_mut());
@@ -70,7 +79,7 @@ impl ApiServer {
         let class = self.gate.classify(&call.user, &call.info);
         let mut answer = match self.limited(call, &class).await {
             Ok(response) => response,
-            Err(status) => call.refused(&status),
+            Err(status) => error_response(call, &status),
         };
         for (name, uid) in [(FLOW_SCHEMA_UID, &class.schema_uid), (PRIORITY_LEVEL_UID, &class.level_uid)] {
             if let Ok(value) = http::HeaderValue::from_str(uid) {
@@ -240,10 +249,10 @@ impl ApiServer {
                 write::check_namespace(&mut request, resource, &info.namespace)?;
                 token_request::set_defaults(&mut request);
                 let asked = admission::Request::of(call, resource, Operation::Create, &info.name)?;
-                self.admission.mutate(self, &asked, &mut request, &Value::Null).await?;
+                self.admission.mutate(&asked, &mut request, &Value::Null).await?;
                 // Not before: a node that names no audience is judged by that.
                 token_request::complete(&self.authenticator, &info.name, &mut request);
-                self.admission.validate(self, &asked, &request, &Value::Null).await?;
+                self.admission.validate(&asked, &request, &Value::Null).await?;
                 call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));
                 let now = Timestamp::now();
                 let issued = token_request::answer(&self.authenticator, &info.namespace, &info.name, request, now).await?;
@@ -289,7 +298,7 @@ impl ApiServer {
         object: &mut Value,
     ) -> Result<(), Status> {
         let request = admission::Request::of(call, resource, operation, name)?;
-        self.admission.admit(self, &request, object, &Value::Null).await
+        self.admission.admit(&request, object, &Value::Null).await
     }
 
     async fn review(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
@@ -307,10 +316,15 @@ impl ApiServer {
             crate::auth::reviews::answer(&self.authenticator, key, &call.user, review, Timestamp::now()).await?
         } else {
             let status = if *key == SELF_SUBJECT_RULES_REVIEWS {
-                reviews::rules_status(&self.authorizer, self.authorities.have_webhook(), &call.user, &review["spec"])?
+                reviews::rules_status(
+                    &self.access.authorizer,
+                    self.access.authorities.have_webhook(),
+                    &call.user,
+                    &review["spec"],
+                )?
             } else {
                 let question = reviews::question(key, &call.info.namespace, &call.user, &review)?;
-                let decision = self.decide(&question.user, &question.wanted).await;
+                let decision = self.access.decide(&question.user, &question.wanted).await;
                 question.answered(decision)
             };
             reviews::answered(key, review, status)

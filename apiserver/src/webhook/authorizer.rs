@@ -14,10 +14,9 @@ use kontiki_cel::{EvalError, Host, Value as CelValue};
 use parking_lot::Mutex;
 
 use crate::{
-    admission::Request,
+    admission::{Context, Request},
     auth::UserInfo,
     authorization::{Attributes, Authorizer, Decision, authorities::Steps},
-    service::ApiServer,
 };
 
 /// What expressions about one request know of rights.
@@ -42,17 +41,17 @@ type Question = (UserInfo, Attributes);
 impl Rights {
     /// Nothing is known yet but what roles say.
     #[must_use]
-    pub fn of(server: &ApiServer) -> Arc<Self> {
-        let others = server.authorities.have_webhook().then(|| Arc::clone(&server.authorities));
-        Arc::new(Self { authorizer: Arc::clone(&server.authorizer), others, answers: Mutex::default() })
+    pub fn of(context: &Context) -> Arc<Self> {
+        let others = context.access.authorities.have_webhook().then(|| Arc::clone(&context.access.authorities));
+        Arc::new(Self { authorizer: Arc::clone(&context.access.authorizer), others, answers: Mutex::default() })
     }
 
     /// Evaluates expressions that may ask for rights, as often as it takes to know them.
-    pub async fn evaluate<T>(&self, server: &ApiServer, judge: impl Fn() -> T) -> T {
+    pub async fn evaluate<T>(&self, context: &Context, judge: impl Fn() -> T) -> T {
         loop {
             let verdict = judge();
             let Some((user, wanted)) = self.answers.lock().open.take() else { return verdict };
-            let decision = server.decide(&user, &wanted).await;
+            let decision = context.access.decide(&user, &wanted).await;
             self.answers.lock().known.push(((user, wanted), decision));
         }
     }

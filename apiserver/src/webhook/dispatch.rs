@@ -26,22 +26,35 @@ use super::{
     review,
 };
 use crate::{
-    admission::{Operation, Plugin, Request, lookup},
+    admission::{Context, Operation, Plugin, Request, lookup},
     metrics::admission::{Phase, observe_webhook},
-    outbound::{self, Target},
-    service::ApiServer,
+    outbound::{self, Credentials, Target},
 };
 
 /// What a webhook may take that says nothing else.
 const DEADLINE_SECONDS: u64 = 10;
 
 /// Webhooks that may change an object.
-#[derive(Default)]
-pub struct MutatingAdmissionWebhook(Concerns);
+pub struct MutatingAdmissionWebhook(State);
+
+impl MutatingAdmissionWebhook {
+    /// `credentials` authenticate the server to the webhooks.
+    #[must_use]
+    pub fn new(credentials: Credentials) -> Self {
+        Self(State { concerns: Concerns::default(), credentials })
+    }
+}
 
 /// Webhooks that may refuse one.
-#[derive(Default)]
-pub struct ValidatingAdmissionWebhook(Concerns);
+pub struct ValidatingAdmissionWebhook(State);
+
+impl ValidatingAdmissionWebhook {
+    /// `credentials` authenticate the server to the webhooks.
+    #[must_use]
+    pub fn new(credentials: Credentials) -> Self {
+        Self(State { concerns: Concerns::default(), credentials })
+    }
+}
 
 /// One webhook of a configuration, whose rules match a request.
 struct Webhook {
@@ -82,25 +95,25 @@ fn hooks(configuration: &Value) -> impl Iterator<Item = &Value> {
 
 /// The object of a request as another version of its kind shows it. Custom resources are admitted in the version of the request,
 /// all others as they are stored.
-pub async fn in_version(server: &ApiServer, own: &Resource, to: &'static Resource, object: &Value) -> Result<Value, Status> {
+pub async fn in_version(context: &Context, own: &Resource, to: &'static Resource, object: &Value) -> Result<Value, Status> {
     if object.is_null() || object["kind"] != own.key.kind {
         return Ok(object.clone());
     }
     match to.strategy.custom() {
         Some(_) if own.key == to.key => Ok(object.clone()),
-        Some(_) => server.storage.to_served(to, object.clone()).await,
+        Some(_) => context.storage.to_served(to, object.clone()).await,
         None => Ok(to.to_served(object.clone())),
     }
 }
 
 /// The way back: what became of an object that was shown in a version, defaulted.
-pub async fn from_version(server: &ApiServer, own: &'static Resource, shown: &Resource, object: Value) -> Result<Value, Status> {
+pub async fn from_version(context: &Context, own: &'static Resource, shown: &Resource, object: Value) -> Result<Value, Status> {
     if object["kind"] != own.key.kind {
         return Ok(object);
     }
     let mut object = match own.strategy.custom() {
         Some(_) if own.key == shown.key => object,
-        Some(_) => server.storage.to_served(own, object).await?,
+        Some(_) => context.storage.to_served(own, object).await?,
         None => shown.to_stored(object),
     };
     let stored = own.stored();
@@ -109,10 +122,17 @@ pub async fn from_version(server: &ApiServer, own: &'static Resource, shown: &Re
     Ok(object)
 }
 
+/// What a webhook plugin keeps between requests.
+struct State {
+    concerns: Concerns,
+    credentials: Credentials,
+}
+
 /// A request whose webhooks are chosen.
 struct Dispatch<'a> {
-    server: &'a ApiServer,
+    context: &'a Context,
     request: &'a Request<'a>,
+    credentials: &'a Credentials,
     matcher: Matcher<'a>,
     /// In the order of their configurations' names.
     webhooks: Vec<Webhook>,
@@ -129,8 +149,9 @@ enum Failure {
 
 impl<'a> Dispatch<'a> {
     /// With the webhooks of a kind of configurations; `None` where the rules of none match.
-    fn new(server: &'a ApiServer, request: &'a Request<'a>, key: &ResourceKey, concerns: &Concerns) -> Option<Self> {
-        let configurations = lookup::few(server, key);
+    fn new(context: &'a Context, request: &'a Request<'a>, key: &ResourceKey, state: &'a State) -> Option<Self> {
+        let configurations = lookup::few(&context.storage, key);
+        let State { concerns, credentials } = state;
         if !concerns.may_match(
             &configurations,
             |configuration| hooks(configuration).map(|hook| &hook["rules"]).collect(),
@@ -138,7 +159,7 @@ impl<'a> Dispatch<'a> {
         ) {
             return None;
         }
-        let matcher = Matcher::new(server, request);
+        let matcher = Matcher::new(context, request);
         let all = configurations
             .iter()
             .flat_map(|configuration| hooks(configuration).enumerate().map(move |(index, hook)| (configuration, index, hook)));
@@ -147,7 +168,7 @@ impl<'a> Dispatch<'a> {
             Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
         });
         let webhooks: Vec<_> = webhooks.collect();
-        (!webhooks.is_empty()).then(|| Self { server, request, matcher, webhooks, rights: Rights::of(server) })
+        (!webhooks.is_empty()).then(|| Self { context, request, credentials, matcher, webhooks, rights: Rights::of(context) })
     }
 
     /// Whether selectors and conditions of a webhook let it see the request.
@@ -159,12 +180,12 @@ impl<'a> Dispatch<'a> {
         if hook["matchConditions"].as_array().is_none_or(Vec::is_empty) {
             return Ok(true);
         }
-        let object = in_version(self.server, self.request.resource, matched, object).await?;
-        let old = in_version(self.server, self.request.resource, matched, old).await?;
-        let namespace = namespace_of(self.server, self.request);
+        let object = in_version(self.context, self.request.resource, matched, object).await?;
+        let old = in_version(self.context, self.request.resource, matched, old).await?;
+        let namespace = namespace_of(self.context, self.request);
         let variables = conditions::variables(&self.rights, self.request, matched, &object, &old, namespace.as_ref());
         let hold = || conditions::all_hold(&hook["matchConditions"], &variables);
-        match self.rights.evaluate(self.server, hold).await {
+        match self.rights.evaluate(self.context, hold).await {
             Ok(holds) => Ok(holds),
             Err(_) if webhook.ignores_failures() => Ok(false),
             Err(error) => Err(self.request.forbidden(error)),
@@ -184,11 +205,9 @@ impl<'a> Dispatch<'a> {
         let asked = review::question(form, &uid, self.request, webhook.matched, object, old);
         let left = self.request.until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
         let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
-        let storage = &self.server.storage;
+        let storage = &self.context.storage;
         let began = Instant::now();
-        let admission = &self.server.options.settings.admission;
-        let credentials = if mutating { &admission.mutating_webhooks } else { &admission.validating_webhooks };
-        let (credential, path) = (credentials.of(&target), target.path_with_timeout(deadline));
+        let (credential, path) = (self.credentials.of(&target), target.path_with_timeout(deadline));
         let answer = outbound::post_json(storage, &target, credential.as_ref(), &path, &asked, deadline).await;
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
         let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
@@ -241,8 +260,8 @@ impl<'a> Dispatch<'a> {
 
     async fn change(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<bool, Status> {
         let (own, matched) = (self.request.resource, webhook.matched);
-        let seen = in_version(self.server, own, matched, object).await?;
-        let old = in_version(self.server, own, matched, old).await?;
+        let seen = in_version(self.context, own, matched, object).await?;
+        let old = in_version(self.context, own, matched, old).await?;
         let answer = match self.call(webhook, &seen, &old, true).await {
             Ok(answer) => answer,
             Err(failure) => return self.judge(webhook, place, failure).map(|()| false),
@@ -265,7 +284,7 @@ impl<'a> Dispatch<'a> {
             Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => return Err(Status::internal_error(why)),
         };
         keep_kind(&mut patched, &seen)?;
-        let mut patched = from_version(self.server, own, matched, patched).await?;
+        let mut patched = from_version(self.context, own, matched, patched).await?;
         if let Err(error) = managed::keep_readable(&mut patched, object) {
             self.request.warn(format!(".metadata.managedFields was in an invalid state after admission; this could be caused by an outdated mutating admission controller; please fix your requests: {error}"));
         }
@@ -312,8 +331,8 @@ impl Plugin for MutatingAdmissionWebhook {
         handles(request)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(server, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+        let Some(dispatch) = Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         let mut hooks = request.hooks(self.name(), object);
         for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
@@ -344,16 +363,16 @@ impl Plugin for ValidatingAdmissionWebhook {
         handles(request)
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(server, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+        let Some(dispatch) = Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
         // Nobody is asked where the conditions of one cannot be judged.
         let mut asked = Vec::new();
         for webhook in &dispatch.webhooks {
             asked.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
         }
         let ask = async |(index, webhook): (usize, &Webhook)| {
-            let object = in_version(server, request.resource, webhook.matched, object).await?;
-            let old = in_version(server, request.resource, webhook.matched, old).await?;
+            let object = in_version(context, request.resource, webhook.matched, object).await?;
+            let old = in_version(context, request.resource, webhook.matched, old).await?;
             match dispatch.call(webhook, &object, &old, false).await {
                 Ok(_) => Ok(()),
                 Err(failure) => dispatch.judge(webhook, Place { round: 0, index, mutating: false }, failure),

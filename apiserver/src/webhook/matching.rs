@@ -11,9 +11,8 @@ use kontiki_api::{
 use serde_json::Value;
 
 use crate::{
-    admission::{Operation, Request},
+    admission::{Context, Operation, Request},
     cache::CachedObject,
-    service::ApiServer,
 };
 
 /// A request with what else decides who has a say in it. Nothing is copied or decoded for that.
@@ -27,14 +26,14 @@ pub struct Matcher<'a> {
 impl<'a> Matcher<'a> {
     /// For a request, as the cache has things now.
     #[must_use]
-    pub fn new(server: &ApiServer, request: &'a Request<'a>) -> Self {
+    pub fn new(context: &Context, request: &'a Request<'a>) -> Self {
         let own = request.resource;
         let mut equivalents: Vec<_> = match own.strategy.custom() {
-            Some(_) => server.storage.caches.custom.table().versions_of(own).collect(),
+            Some(_) => context.storage.caches.custom.table().versions_of(own).collect(),
             None => built_in_versions(own).collect(),
         };
         equivalents.retain(|other| other.key != own.key);
-        Self { request, equivalents, namespace: cached_namespace(server, request) }
+        Self { request, equivalents, namespace: cached_namespace(context, request) }
     }
 
     /// The resource as which some rules want to see the request: its own, or by the `matchPolicy` of whoever has them another version.
@@ -96,17 +95,17 @@ pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
     keys.any(|key| rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name())))
 }
 
-fn cached_namespace(server: &ApiServer, request: &Request<'_>) -> Option<Arc<CachedObject>> {
+fn cached_namespace(context: &Context, request: &Request<'_>) -> Option<Arc<CachedObject>> {
     if request.namespace.is_empty() || request.resource.key == NAMESPACES {
         return None;
     }
-    server.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()
+    context.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()
 }
 
 /// The namespace of a request, without what is of no use to expressions.
 #[must_use]
-pub fn namespace_of(server: &ApiServer, request: &Request<'_>) -> Option<Value> {
-    let mut namespace = cached_namespace(server, request)?.encoded.value_without_owners();
+pub fn namespace_of(context: &Context, request: &Request<'_>) -> Option<Value> {
+    let mut namespace = cached_namespace(context, request)?.encoded.value_without_owners();
     meta::remove(&mut namespace, "ownerReferences");
     Some(namespace)
 }
@@ -194,7 +193,7 @@ mod tests {
         let (handle, user) = (testing::server().await, UserInfo::apiserver());
         let (new, old) = (HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1);
         let request = Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
-        let matcher = Matcher::new(handle.server(), &request);
+        let matcher = Matcher::new(handle.server().admission.context(), &request);
         for (versions, names, policy, expected) in [
             (&["v1", "v2"][..], &[][..], "Equivalent", Some(new)),
             (&["v1"], &[], "Equivalent", Some(old)),
@@ -224,7 +223,8 @@ mod tests {
             (NAMESPACES, "", &json!({}), false),
         ] {
             let request = Request::new(&user, registry::of(&key).unwrap(), Operation::Create, namespace, "a");
-            let is_selected = Matcher::new(handle.server(), &request).is_selected_by(&owner, object, &Value::Null);
+            let is_selected =
+                Matcher::new(handle.server().admission.context(), &request).is_selected_by(&owner, object, &Value::Null);
             assert_eq!(is_selected, expected, "{} in {namespace}", key.kind);
         }
     }

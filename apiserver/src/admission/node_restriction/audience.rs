@@ -8,11 +8,8 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::super::{Request, lookup};
-use crate::{
-    authorization::{Attributes, Decision},
-    service::ApiServer,
-};
+use super::super::{Context, Request, lookup};
+use crate::authorization::{Attributes, Decision};
 
 /// Kinds of volumes that were Kubernetes' own once, and the drivers that have taken them over.
 const TAKEN_OVER: [(&str, &str); 7] = [
@@ -26,14 +23,14 @@ const TAKEN_OVER: [(&str, &str); 7] = [
 ];
 
 /// Refuses a request for a token of a pod that is for somebody else.
-pub async fn check(server: &ApiServer, request: &Request<'_>, token: &Value, pod: &Value) -> Result<(), Status> {
+pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod: &Value) -> Result<(), Status> {
     let audiences: Vec<&str> = items(token, "/spec/audiences").filter_map(Value::as_str).collect();
     let audience = match audiences.as_slice() {
         [] => "",
         [audience] => audience,
         _ => return Err(request.forbidden("node may only request 0 or 1 audiences")),
     };
-    let is_named = is_named(server, request.namespace, pod, audience).await;
+    let is_named = is_named(context, request.namespace, pod, audience).await;
     if is_named.map_err(|why| request.forbidden(format!("error validating audience {audience:?}: {why}")))? {
         return Ok(());
     }
@@ -46,7 +43,7 @@ pub async fn check(server: &ApiServer, request: &Request<'_>, token: &Value, pod
         ..Attributes::default()
     };
     let node = &request.user.name;
-    let why = match server.decide(request.user, &wanted).await {
+    let why = match context.access.decide(request.user, &wanted).await {
         Decision::Allowed(_) => return Ok(()),
         Decision::Denied(_) | Decision::Refused(_) => format!("{node} is not authorized to request tokens for this audience"),
         Decision::Unknown(failure) => {
@@ -61,14 +58,14 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
 }
 
 /// Whether a volume of the pod is for somebody: it shows such a token, or its storage driver wants them.
-async fn is_named(server: &ApiServer, namespace: &str, pod: &Value, audience: &str) -> Result<bool, String> {
+async fn is_named(context: &Context, namespace: &str, pod: &Value, audience: &str) -> Result<bool, String> {
     let is_meant = |token: &Value| text(token, "/audience") == audience;
     let mut errors: Vec<String> = Vec::new();
     for volume in items(pod, "/spec/volumes") {
         if items(volume, "/projected/sources").filter_map(|source| source.get("serviceAccountToken")).any(is_meant) {
             return Ok(true);
         }
-        match driver(server, namespace, pod, volume).await {
+        match driver(context, namespace, pod, volume).await {
             Ok(Some(driver)) if items(&driver, "/spec/tokenRequests").any(is_meant) => return Ok(true),
             Err(error) if !errors.contains(&error) => errors.push(error),
             _ => {}
@@ -82,7 +79,7 @@ async fn is_named(server: &ApiServer, namespace: &str, pod: &Value, audience: &s
 }
 
 /// The storage driver that a volume is of, if it is of one.
-async fn driver(server: &ApiServer, namespace: &str, pod: &Value, volume: &Value) -> Result<Option<Value>, String> {
+async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value) -> Result<Option<Value>, String> {
     let claim = match text(volume, "/persistentVolumeClaim/claimName") {
         "" if volume.get("ephemeral").is_some() => format!("{}-{}", meta::name(pod), text(volume, "/name")),
         claim => claim.to_owned(),
@@ -90,14 +87,14 @@ async fn driver(server: &ApiServer, namespace: &str, pod: &Value, volume: &Value
     let driver = if claim.is_empty() {
         driver_name(volume).to_owned()
     } else {
-        let claim = find(server, &PERSISTENT_VOLUME_CLAIMS, "persistentvolumeclaim", namespace, &claim).await?;
+        let claim = find(context, &PERSISTENT_VOLUME_CLAIMS, "persistentvolumeclaim", namespace, &claim).await?;
         let volume = text(&claim, "/spec/volumeName");
-        driver_name(&find(server, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"]).to_owned()
+        driver_name(&find(context, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"]).to_owned()
     };
     if driver.is_empty() {
         return Ok(None);
     }
-    find(server, &CSI_DRIVERS, "csidriver.storage.k8s.io", "", &driver).await.map(Some)
+    find(context, &CSI_DRIVERS, "csidriver.storage.k8s.io", "", &driver).await.map(Some)
 }
 
 /// The driver that a source of storage names, or that has taken over its kind; empty where there is none.
@@ -109,8 +106,8 @@ fn driver_name(source: &Value) -> &str {
     }
 }
 
-async fn find(server: &ApiServer, key: &ResourceKey, kind: &str, namespace: &str, name: &str) -> Result<Value, String> {
-    let found = if name.is_empty() { Ok(None) } else { lookup::find(server, key, namespace, name).await };
+async fn find(context: &Context, key: &ResourceKey, kind: &str, namespace: &str, name: &str) -> Result<Value, String> {
+    let found = if name.is_empty() { Ok(None) } else { lookup::find(&context.storage, key, namespace, name).await };
     found.map_err(|status| status.message)?.ok_or_else(|| format!("{kind} {name:?} not found"))
 }
 
@@ -161,14 +158,17 @@ mod tests {
             (json!(["vault", "cloud"]), Some("node may only request 0 or 1 audiences")),
         ] {
             let token = json!({"spec": {"audiences": audiences}});
-            let answer = check(handle.server(), &request, &token, &pod).await.map_err(|status| status.message);
+            let answer =
+                check(handle.server().admission.context(), &request, &token, &pod).await.map_err(|status| status.message);
             match refused {
                 None => assert_eq!(answer, Ok(()), "{audiences}"),
                 Some(why) => assert!(answer.as_ref().is_err_and(|told| told.contains(why)), "{audiences}: {answer:?}"),
             }
         }
         pod["spec"]["volumes"][1]["csi"]["driver"] = json!("gone");
-        let refused = check(handle.server(), &request, &json!({"spec": {"audiences": ["registry"]}}), &pod).await.unwrap_err();
+        let refused = check(handle.server().admission.context(), &request, &json!({"spec": {"audiences": ["registry"]}}), &pod)
+            .await
+            .unwrap_err();
         let why = "error validating audience \"registry\": csidriver.storage.k8s.io \"gone\" not found";
         assert!(refused.message.ends_with(why), "{refused}");
     }

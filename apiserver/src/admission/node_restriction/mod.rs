@@ -13,8 +13,8 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::{auth::user, service::ApiServer};
+use super::{Context, Operation, Plugin, Request, lookup};
+use crate::auth::user;
 
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
@@ -32,17 +32,17 @@ impl Plugin for NodeRestriction {
         request.operation != Operation::Connect && request.user.is_in(user::GROUP_NODES)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         let Some(node) = user::node_name(request.user) else { return Ok(()) };
         if node.is_empty() {
             return Err(request.forbidden(format!("could not determine node from user {:?}", request.user.name)));
         }
         let pod = match bound_pod(request, object) {
-            Some(name) => lookup::find(server, &PODS, request.namespace, name).await?,
+            Some(name) => lookup::find(&context.storage, &PODS, request.namespace, name).await?,
             None => None,
         };
         let itself = match request.operation {
-            Operation::Create if request.is(&PODS) => lookup::find(server, &NODES, "", node).await?,
+            Operation::Create if request.is(&PODS) => lookup::find(&context.storage, &NODES, "", node).await?,
             _ => None,
         };
         let facts = Facts { node, pod: pod.as_ref(), itself: itself.as_ref() };
@@ -51,7 +51,7 @@ impl Plugin for NodeRestriction {
             Refusal::NotFound(resource, name) => Status::not_found("", resource, &name),
         })?;
         match &pod {
-            Some(pod) if request.subresource == "token" => Box::pin(audience::check(server, request, object, pod)).await,
+            Some(pod) if request.subresource == "token" => Box::pin(audience::check(context, request, object, pod)).await,
             _ => Ok(()),
         }
     }

@@ -11,10 +11,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::{
-    admission::{Operation, Plugin, Request},
-    service::ApiServer,
-};
+use crate::admission::{Context, Operation, Plugin, Request};
 
 /// What is counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -123,7 +120,7 @@ impl Plugin for EventRateLimit {
             && !request.dry_run
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         let now = Instant::now();
         let mut reached = Vec::new();
         for (limit, known) in &self.limits {

@@ -4,10 +4,7 @@ use async_trait::async_trait;
 use kontiki_api::{resources::SERVICES, status::Status};
 use serde_json::Value;
 
-use crate::{
-    admission::{Operation, Plugin, Request},
-    service::ApiServer,
-};
+use crate::admission::{Context, Operation, Plugin, Request};
 
 /// The plugin.
 pub struct DenyServiceExternalIPs;
@@ -26,7 +23,7 @@ impl Plugin for DenyServiceExternalIPs {
         matches!(request.operation, Operation::Create | Operation::Update) && request.is(&SERVICES)
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let addresses = |service: &Value| service["spec"]["externalIPs"].as_array().cloned().unwrap_or_default();
         let known = addresses(old);
         if addresses(object).iter().all(|address| known.contains(address)) {

@@ -1,19 +1,13 @@
 //! `NamespaceExists` and `NamespaceAutoProvision`: what happens to objects of a namespace that is not there.
 
 use async_trait::async_trait;
-use http::{Method, Uri};
 use kontiki_api::{
-    registry,
     resources::{NAMESPACES, ResourceKey},
     status::Status,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::{
-    admission::{Operation, Plugin, Request, lookup},
-    handlers::write,
-    service::{ApiServer, Call},
-};
+use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
 fn lies_in_one(request: &Request<'_>) -> bool {
     !request.namespace.is_empty() && !matches!(request.resource.key, ResourceKey { group: "", plural: "namespaces", .. })
@@ -36,8 +30,8 @@ impl Plugin for NamespaceExists {
         request.operation != Operation::Connect && lies_in_one(request)
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, _: &Value, _: &Value) -> Result<(), Status> {
-        match lookup::find_encoded(server, &NAMESPACES, "", request.namespace).await? {
+    async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, _: &Value) -> Result<(), Status> {
+        match lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await? {
             Some(_) => Ok(()),
             None => Err(Status::not_found("", "namespaces", request.namespace)),
         }
@@ -61,14 +55,11 @@ impl Plugin for NamespaceAutoProvision {
         request.operation == Operation::Create && !request.dry_run && lies_in_one(request)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {
-        if lookup::find_encoded(server, &NAMESPACES, "", request.namespace).await?.is_some() {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {
+        if lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await?.is_some() {
             return Ok(());
         }
-        let resource = registry::of(&NAMESPACES).ok_or_else(Status::no_such_path)?;
-        let namespace = json!({ "metadata": { "name": request.namespace } });
-        let call = Call::of_itself(Method::POST, Uri::from_static("/api/v1/namespaces"), &namespace);
-        match Box::pin(write::create(server, &call, resource)).await {
+        match context.create_namespace(request.namespace).await {
             // Somebody may have been faster.
             Err(status) if status.reason != "AlreadyExists" => Err(request.forbidden(status.message)),
             _ => Ok(()),

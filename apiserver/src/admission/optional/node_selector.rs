@@ -8,10 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::writes_pod;
-use crate::{
-    admission::{Operation, Plugin, Request, lookup},
-    service::ApiServer,
-};
+use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
 const EVERYWHERE: &str = "clusterDefaultNodeSelector";
@@ -43,8 +40,8 @@ impl Plugin for PodNodeSelector {
         request.operation == Operation::Create && writes_pod(request)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
-        let wanted = self.of_namespace(server, request).await?;
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+        let wanted = self.of_namespace(context, request).await?;
         let own = agreeing(request, object, &wanted)?;
         if !wanted.is_empty() {
             object["spec"]["nodeSelector"] = json!(wanted.into_iter().chain(own).collect::<Labels>());
@@ -52,8 +49,8 @@ impl Plugin for PodNodeSelector {
         Ok(())
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
-        let own = agreeing(request, object, &self.of_namespace(server, request).await?)?;
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+        let own = agreeing(request, object, &self.of_namespace(context, request).await?)?;
         let allowed = self.of(request.namespace)?;
         if allowed.is_empty() || own.iter().all(|(key, value)| allowed.get(key) == Some(value)) {
             return Ok(());
@@ -67,8 +64,8 @@ impl PodNodeSelector {
         parse(self.0.by_namespace.get(name).map_or("", String::as_str))
     }
 
-    async fn of_namespace(&self, server: &ApiServer, request: &Request<'_>) -> Result<Labels, Status> {
-        let namespace = lookup::find(server, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+    async fn of_namespace(&self, context: &Context, request: &Request<'_>) -> Result<Labels, Status> {
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
         meta::annotation(&namespace, ANNOTATION).map_or_else(|| self.of(EVERYWHERE), parse)
     }
 }

@@ -5,10 +5,9 @@ use kontiki_api::{object::meta, registry::Resource, resources::PODS, status::Sta
 use serde_json::Value;
 
 use crate::{
-    admission::{Operation, Plugin, Request},
+    admission::{Context, Operation, Plugin, Request},
     auth::UserInfo,
     authorization::{Attributes, Decision},
-    service::ApiServer,
 };
 
 /// The plugin.
@@ -29,11 +28,11 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         matches!(request.operation, Operation::Create | Operation::Update) && !request.is_part(&PODS, "status")
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         if owners(object) == owners(old) {
             return Ok(());
         }
-        let refusal = |wanted: Attributes| refusal(server, request.user, wanted);
+        let refusal = |wanted: Attributes| refusal(context, request.user, wanted);
         if request.operation == Operation::Update
             && let Some(why) = refusal(deletion(request)).await
         {
@@ -44,7 +43,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
             return Ok(());
         }
         for owner in held_up {
-            let Some(resource) = resource_of(server, owner) else {
+            let Some(resource) = resource_of(context, owner) else {
                 let (version, kind) = (text(owner, "apiVersion"), text(owner, "kind"));
                 return Err(request.forbidden(format!(
                     "cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion {version} Kind {kind}: no matches for kind {kind:?} in version {version:?}"
@@ -63,8 +62,8 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 }
 
 /// Why somebody may not do something, as Go prints a reason and an error.
-async fn refusal(server: &ApiServer, user: &UserInfo, wanted: Attributes) -> Option<String> {
-    match server.decide(user, &wanted).await {
+async fn refusal(context: &Context, user: &UserInfo, wanted: Attributes) -> Option<String> {
+    match context.access.decide(user, &wanted).await {
         Decision::Allowed(_) => None,
         Decision::Denied(reason) | Decision::Refused(reason) => Some(format!("{reason}, <nil>")),
         Decision::Unknown(failure) => Some(format!("{}, {}", failure.reason, failure.error)),
@@ -86,9 +85,9 @@ fn held_up<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
     owners(object).iter().filter(|owner| holds(owner) && !before(owner)).collect()
 }
 
-fn resource_of(server: &ApiServer, owner: &Value) -> Option<&'static Resource> {
+fn resource_of(context: &Context, owner: &Value) -> Option<&'static Resource> {
     let (version, kind) = (text(owner, "apiVersion"), text(owner, "kind"));
-    kontiki_api::registry::find_kind(version, kind).or_else(|| server.storage.caches.custom.find_kind(version, kind))
+    kontiki_api::registry::find_kind(version, kind).or_else(|| context.storage.caches.custom.find_kind(version, kind))
 }
 
 fn deletion(request: &Request<'_>) -> Attributes {

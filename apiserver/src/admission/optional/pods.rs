@@ -5,10 +5,7 @@ use kontiki_api::{field::FieldError, kinds::pod, status::Status};
 use serde_json::{Value, json};
 
 use super::{tolerations::merge, writes_pod};
-use crate::{
-    admission::{Operation, Plugin, Request},
-    service::ApiServer,
-};
+use crate::admission::{Context, Operation, Plugin, Request};
 
 /// Every container's image is asked for again: who may not pull it does not run it because it is on the node already.
 pub struct AlwaysPullImages;
@@ -27,14 +24,14 @@ impl Plugin for AlwaysPullImages {
         writes_pod(request)
     }
 
-    async fn mutate(&self, _: &ApiServer, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         if request.operation == Operation::Create || has_new_image(object, old) {
             each_image(object, |_, policy| *policy = json!("Always"));
         }
         Ok(())
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         if request.operation == Operation::Update && !has_new_image(object, old) {
             return Ok(());
         }
@@ -90,7 +87,7 @@ impl Plugin for ExtendedResourceToleration {
         writes_pod(request)
     }
 
-    async fn mutate(&self, _: &ApiServer, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         let containers = ["containers", "initContainers"].into_iter().filter_map(|list| object["spec"][list].as_array());
         let requests = containers.flatten().filter_map(|container| container["resources"]["requests"].as_object());
         let mut names: Vec<String> =
@@ -120,7 +117,7 @@ impl Plugin for LimitPodHardAntiAffinityTopology {
         writes_pod(request)
     }
 
-    async fn validate(&self, _: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
         let terms = &object["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         let keys = terms.as_array().into_iter().flatten().filter_map(|term| term["topologyKey"].as_str());
         match keys.into_iter().find(|key| *key != "kubernetes.io/hostname") {

@@ -6,10 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::writes_pod;
-use crate::{
-    admission::{Operation, Plugin, Request, lookup},
-    service::ApiServer,
-};
+use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
 const DEFAULTS: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
 const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
@@ -44,10 +41,10 @@ impl Plugin for PodTolerationRestriction {
         writes_pod(request)
     }
 
-    async fn mutate(&self, server: &ApiServer, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
         let mut added = Vec::new();
         if request.operation == Operation::Create {
-            let namespace = lookup::find(server, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+            let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
             added = said(&namespace, DEFAULTS)?.unwrap_or_else(|| self.0.default.clone());
         }
         if qos_class(&object["spec"]) != "BestEffort" {
@@ -57,8 +54,8 @@ impl Plugin for PodTolerationRestriction {
         Ok(())
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
-        let namespace = lookup::find(server, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
         let (allowed, whose) = match said(&namespace, ALLOWED)? {
             Some(allowed) => (allowed, "namespace"),
             None => (self.0.whitelist.clone(), "cluster"),

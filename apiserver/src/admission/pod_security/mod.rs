@@ -21,8 +21,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{Operation, Plugin, Request, lookup};
-use crate::service::ApiServer;
+use super::{Context, Operation, Plugin, Request, lookup};
 pub use configuration::Configuration;
 pub use metrics::register;
 use pod::Pod;
@@ -59,9 +58,9 @@ impl Plugin for PodSecurity {
         write && (pods || request.is(&NAMESPACES) || template_of(request).is_some())
     }
 
-    async fn validate(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         if request.is(&NAMESPACES) {
-            return self.check_namespace(server, request, object, old);
+            return self.check_namespace(context, request, object, old);
         }
         let is_pod = request.resource.key.plural == PODS.plural && request.resource.key.group.is_empty();
         let whose = [
@@ -72,7 +71,7 @@ impl Plugin for PodSecurity {
             exempt(request, what);
             return Ok(());
         }
-        let namespace = lookup::find(server, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
         let (policy, errors) = Policy::of(&namespace, self.0.defaults);
         if errors.is_empty() && policy.is_privileged() {
             if is_pod {
@@ -137,7 +136,7 @@ fn exempt(request: &Request<'_>, what: &str) {
 
 impl PodSecurity {
     /// Refuses labels that mean nothing, and warns of pods that a stricter level would not let in.
-    fn check_namespace(&self, server: &ApiServer, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    fn check_namespace(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let (policy, errors) = Policy::of(object, self.0.defaults);
         let (before, known) = Policy::of(old, self.0.defaults);
         if !errors.is_empty() && (request.operation == Operation::Create || errors != known) {
@@ -157,7 +156,7 @@ impl PodSecurity {
         if is_new {
             return Ok(());
         }
-        let mut pods = lookup::list(server, &PODS, name);
+        let mut pods = lookup::list(&context.storage, &PODS, name);
         pods.retain(|pod| !self.is_exempt_class(pod));
         warnings_of(&policy, name, &pods).into_iter().for_each(|warning| request.warn(warning));
         Ok(())

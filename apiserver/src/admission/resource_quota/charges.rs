@@ -110,7 +110,7 @@ async fn settle(storage: &Storage, namespace: &str, charges: &[Charge]) -> Vec<R
 async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> Result<Vec<Verdict>, Status> {
     let resource = registry::of(&RESOURCE_QUOTAS).ok_or_else(Status::no_such_path)?;
     let mut quotas = Vec::new();
-    for quota in lookup::listed(storage, &RESOURCE_QUOTAS, namespace) {
+    for quota in lookup::list(storage, &RESOURCE_QUOTAS, namespace) {
         quotas.extend(unless_gone(storage.begin(resource, namespace, meta::name(&quota)).await)?);
     }
     let now = Timestamp::now();
@@ -251,7 +251,10 @@ mod tests {
             let status = json!({"status": {"hard": hard, "used": {"count/configmaps": "1"}}});
             testing::call(&handle, &user, Method::PATCH, &format!("{path}/{name}/status"), &status).await;
         }
-        testing::eventually(async || (lookup::list(handle.server(), &RESOURCE_QUOTAS, "default").len() == 2).then_some(())).await;
+        testing::eventually(async || {
+            (lookup::list(&handle.server().storage, &RESOURCE_QUOTAS, "default").len() == 2).then_some(())
+        })
+        .await;
         handle
     }
 

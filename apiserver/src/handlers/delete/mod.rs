@@ -16,7 +16,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use self::options::Options;
-use super::{encode, read};
+use super::{encode, hooks::unexpected_conflict, read};
 use crate::{
     admission::{Operation, Request},
     cache::CachedObject,
@@ -105,7 +105,7 @@ async fn run(
         let current = transaction.take_object();
         let begins = !meta::is_deleting(&current);
         let admitted = match request {
-            Some(request) => server.admission.admit(server, request, &mut Value::Null, &current).await,
+            Some(request) => server.admission.admit(request, &mut Value::Null, &current).await,
             None => Ok(()),
         };
         let decided = match admitted {
@@ -136,7 +136,7 @@ async fn run(
             None => {}
             Some(Written::Removed(encoded)) => return Ok(Deleted::Gone(encoded)),
             Some(Written::Stored(encoded) | Written::Unchanged(encoded)) => return Ok(Deleted::Begun(encoded)),
-            Some(Written::Taken(_)) => return Err(Status::internal_error("a deletion takes nothing that another has")),
+            Some(Written::Taken(_)) => return Err(unexpected_conflict()),
         }
     }
 }
@@ -163,7 +163,7 @@ async fn remove(
         Err(status) if status.code == 404 => Ok(Deleted::Gone(ended)),
         Err(status) => Err(status),
         Ok(Written::Stored(encoded) | Written::Unchanged(encoded)) => Ok(Deleted::Begun(encoded)),
-        Ok(Written::Taken(_)) => Err(Status::internal_error("a deletion takes nothing that another has")),
+        Ok(Written::Taken(_)) => Err(unexpected_conflict()),
     }
 }
 

@@ -9,8 +9,8 @@ use kontiki_api::{
 use serde_json::{Value, json};
 
 use crate::{
-    handlers::{body, options, read},
-    service::Call,
+    call::{Call, check_dry_run},
+    handlers::{body, read},
 };
 
 /// What is to become of what depends on the object.
@@ -52,7 +52,7 @@ impl Options {
         };
         let options = Self::of_object(&sent).map(|options| Self { shown: shown(sent), ..options });
         // A dry run that is asked for in the query of a deletion with a body is one all the same: nothing is lost by it.
-        let queried = options::dry_run(call).map_err(|error| refuse(&[error]))?;
+        let queried = call.dry_run_option().map_err(|error| refuse(&[error]))?;
         options.map(|options| Self { dry_run: options.dry_run || queried, ..options }).map_err(|errors| refuse(&errors))
     }
 
@@ -82,7 +82,7 @@ impl Options {
             }
         };
         let dry_run: Vec<&str> = sent["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        errors.extend(options::check_dry_run(&dry_run).err());
+        errors.extend(check_dry_run(&dry_run).err());
         let precondition = |field: &str| sent.at(&format!("/preconditions/{field}")).and_then(Value::as_str).map(str::to_owned);
         if !errors.is_empty() {
             return Err(errors);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::options::{Options, Propagation};
 use crate::{
     admission::namespace,
-    handlers::change::released,
+    handlers::hooks::on_remove,
     storage::{Guard, Outcome},
 };
 
@@ -61,7 +61,7 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
         set_end(resource, &mut object, seconds, deadline);
     }
     if is_gone {
-        let guard = released(resource, &object);
+        let guard = on_remove(resource, &object);
         return Ok(Outcome::Remove(object, guard));
     }
     let guard = if begins && resource.key == NAMESPACES { namespace::end(&object) } else { Guard::default() };

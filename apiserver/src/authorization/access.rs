@@ -1,0 +1,73 @@
+//! Access decisions: runs the configured authorizers in order, and rechecks a denial once the caches have caught up with the store.
+
+use std::sync::Arc;
+
+use kontiki_api::status::Status;
+
+use super::{
+    Attributes, Authorizer, Decision,
+    authorities::{Step, Steps, Undecided},
+    authorizer::Rules,
+};
+use crate::{
+    auth::{UserInfo, user},
+    storage::Storage,
+};
+
+/// The authorizer chain and the state that it needs. Cheap to clone.
+#[derive(Clone)]
+pub struct Access {
+    /// RBAC and the Node authorizer.
+    pub authorizer: Arc<Authorizer>,
+    /// The configured authorizers, including webhooks, in order.
+    pub authorities: Arc<Steps>,
+    storage: Storage,
+}
+
+impl Access {
+    /// `storage` supplies the revision that the rules must have reached before a denial is final.
+    #[must_use]
+    pub fn new(authorizer: Arc<Authorizer>, authorities: Arc<Steps>, storage: Storage) -> Self {
+        Self { authorizer, authorities, storage }
+    }
+
+    /// Lets a user do something, or says that it may not. A refusal is checked again once everything that was written
+    /// before it is known here: the role or the pod that it is about may have come a moment ago, by another server.
+    pub async fn authorize(&self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
+        self.decide(user, attributes).await.or_refusal(user, attributes)
+    }
+
+    /// Whether a user may do something, by everything that was written before.
+    pub(crate) async fn decide(&self, user: &UserInfo, attributes: &Attributes) -> Decision {
+        if user.is_in(user::GROUP_MASTERS) {
+            return Decision::Allowed(String::new());
+        }
+        let (steps, mut undecided) = (self.authorities.now(), Undecided::default());
+        for step in steps.iter() {
+            let said = match step {
+                Step::Here(rules) => self.decide_here(*rules, user, attributes).await,
+                Step::Webhook(webhook) => Box::pin(webhook.decide(user, attributes)).await,
+            };
+            if let Some(decision) = undecided.heard(said) {
+                return decision;
+            }
+        }
+        undecided.in_the_end()
+    }
+
+    async fn decide_here(&self, rules: Rules, user: &UserInfo, attributes: &Attributes) -> Decision {
+        let decision = self.authorizer.authorize_by(rules, user, attributes);
+        if decision.is_allowed() {
+            return decision;
+        }
+        self.learn_rules().await;
+        self.authorizer.authorize_by(rules, user, attributes)
+    }
+
+    /// Waits until the rules are known that were written before.
+    pub(crate) async fn learn_rules(&self) {
+        if let Ok(revision) = self.storage.catch_up().await {
+            self.authorizer.settled(revision).await;
+        }
+    }
+}

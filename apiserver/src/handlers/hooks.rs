@@ -1,0 +1,108 @@
+//! Per-resource write hooks, comparable to `BeginCreate`, `BeginUpdate` and `AfterDelete` of kube-apiserver's generic registry.
+//!
+//! A resource's strategy is pure. A resource that needs the server's state during a write, or writes further keys in the object's
+//! transaction, gets a variant of [`Hooks`]. The create and update handlers call the hooks for every resource.
+
+use kontiki_api::{
+    object::meta,
+    registry::Resource,
+    resources::{NAMESPACES, SERVICES},
+    status::Status,
+};
+use serde_json::Value;
+
+use super::allocation::Allocation;
+use crate::{
+    addresses::{self, Refusal},
+    admission::{Request, namespace},
+    service::ApiServer,
+    storage::Guard,
+};
+
+/// The hooks of one write, with the state that they keep between its attempts.
+#[expect(clippy::large_enum_variant, reason = "it is part of the handler's future; a box would add an allocation")]
+pub(super) enum Hooks<'a> {
+    /// The resource has no hooks.
+    None,
+    /// Allocates the cluster IPs and node ports of a Service.
+    Service {
+        allocation: Allocation<'a>,
+        /// During a create, the Service before allocation: a retry starts from it.
+        requested: Value,
+    },
+}
+
+impl<'a> Hooks<'a> {
+    /// The hooks for a write. Writes to subresources have none.
+    pub fn of(server: &'a ApiServer, request: &Request<'_>) -> Self {
+        match request.resource.key {
+            SERVICES if request.subresource.is_empty() => {
+                Self::Service { allocation: Allocation::new(server, request.dry_run), requested: Value::Null }
+            }
+            _ => Self::None,
+        }
+    }
+
+    /// Sets the defaults that depend on the server's configuration. Runs after mutating admission and before validation.
+    pub fn complete(&self, object: &mut Value, old: Option<&Value>) -> Result<(), Status> {
+        match self {
+            Self::None => Ok(()),
+            Self::Service { allocation, .. } => allocation.complete(object, old),
+        }
+    }
+
+    /// Fills in the allocated fields of a new object and returns the further keys of its transaction. Runs after validation and
+    /// before validating admission.
+    pub async fn begin_create(&mut self, object: &mut Value) -> Result<Guard, Status> {
+        match self {
+            Self::None => Ok(Guard::default()),
+            Self::Service { allocation, requested } => {
+                requested.clone_from(object);
+                Box::pin(allocation.guard(object, None)).await
+            }
+        }
+    }
+
+    /// Returns the object and the keys for the next attempt, after another write took a key first.
+    pub async fn retry_create(&mut self, refusals: Vec<Refusal>) -> Result<(Value, Guard), Status> {
+        match self {
+            Self::None => Err(unexpected_conflict()),
+            Self::Service { allocation, requested } => {
+                allocation.lost(meta::name(requested), refusals).await?;
+                let mut service = requested.clone();
+                let guard = allocation.guard(&mut service, None).await?;
+                Ok((service, guard))
+            }
+        }
+    }
+
+    /// Like [`Self::begin_create`], for each attempt of an update.
+    pub async fn begin_update(&self, object: &mut Value, old: &Value) -> Result<Guard, Status> {
+        match self {
+            Self::None => Ok(Guard::default()),
+            Self::Service { allocation, .. } => Box::pin(allocation.guard(object, Some(old))).await,
+        }
+    }
+
+    /// Prepares the next attempt of an update, after another write took a key first.
+    pub async fn retry_update(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
+        match self {
+            Self::None => Err(unexpected_conflict()),
+            Self::Service { allocation, .. } => allocation.lost(name, refusals).await,
+        }
+    }
+}
+
+/// The further keys that are deleted in the transaction that removes an object.
+pub(super) fn on_remove(resource: &Resource, object: &Value) -> Guard {
+    match resource.key {
+        SERVICES => addresses::release(object),
+        NAMESPACES => namespace::release(object),
+        _ => Guard::default(),
+    }
+}
+
+/// The error for an allocation conflict in a write that allocates nothing.
+pub(super) fn unexpected_conflict() -> Status {
+    Status::internal_error("unexpected allocation conflict in a write that allocates nothing")
+}

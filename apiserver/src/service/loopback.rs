@@ -1,0 +1,50 @@
+//! Requests that lower layers send to their own server, which they reach only through a weak reference: calls to webhooks behind
+//! the `kubernetes` Service, and the Namespaces that `NamespaceAutoProvision` creates.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::FutureExt;
+use http::{Method, Uri};
+use http_body_util::{BodyExt, Limited};
+use kontiki_api::{registry, resources::NAMESPACES, status::Status};
+use serde_json::json;
+
+use super::{ApiServer, Call};
+use crate::{
+    admission::NamespaceCreator,
+    audit::Notes,
+    handlers::write,
+    outbound::{ANSWER_BYTES_MAX, Answer},
+};
+
+/// Routes the loopback requests of the server's storage to the server, for as long as it exists.
+pub(super) fn connect(server: &Arc<ApiServer>) {
+    let weak = Arc::downgrade(server);
+    server.storage.loopback.lead_to(move |call| {
+        let server = weak.upgrade();
+        let response = async move {
+            let server = server.ok_or("the server is shutting down")?;
+            let (head, body) = server.handle(call, Notes::default()).await.into_parts();
+            let body = Limited::new(body.map_err(concrete_error), ANSWER_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| error.to_string())?.to_bytes();
+            Ok(Answer { code: head.status, headers: head.headers, body })
+        };
+        response.boxed()
+    });
+}
+
+/// Converts a boxed error to a concrete type. With the boxed error the compiler cannot prove that the future is `Send`.
+fn concrete_error(error: Box<dyn std::error::Error + Send + Sync + '_>) -> std::io::Error {
+    std::io::Error::other(error.to_string())
+}
+
+#[async_trait]
+impl NamespaceCreator for ApiServer {
+    async fn create_namespace(&self, name: &str) -> Result<(), Status> {
+        let resource = registry::of(&NAMESPACES).ok_or_else(Status::no_such_path)?;
+        let namespace = json!({ "metadata": { "name": name } });
+        let call = Call::of_itself(Method::POST, Uri::from_static("/api/v1/namespaces"), &namespace);
+        write::create(self, &call, resource).await.map(drop)
+    }
+}
