@@ -11,32 +11,32 @@ use tokio::time::Instant;
 
 use crate::{audit, auth::UserInfo, request::RequestInfo, warnings::Warnings};
 
-/// A request on its way, authenticated.
+/// An authenticated request.
 pub struct Call {
-    /// Who asks.
+    /// The authenticated user, or the impersonated one.
     pub user: Arc<UserInfo>,
-    /// What is asked.
+    /// Verb, resource and query.
     pub info: RequestInfo,
     /// Headers.
     pub headers: HeaderMap,
-    /// Body, within the limit; nothing until its user was let in.
+    /// The size-limited body; empty until the request is authorized.
     pub body: Bytes,
-    /// The body that is still on its way. Whoever answers in this server's place gets it as it comes.
+    /// The unread body. Proxied requests stream it to their backend.
     pub coming: Mutex<Option<Incoming>>,
     /// The connection itself, for a request that takes it over.
     pub upgrade: Mutex<Option<hyper::upgrade::OnUpgrade>>,
-    /// Who is at the other end of the connection.
+    /// The client's address.
     pub peer: Option<IpAddr>,
-    /// Its entry in the audit log, where it gets one.
+    /// The audit event, if the request is audited.
     pub entry: Option<Arc<audit::Entry>>,
-    /// What its client is warned of.
+    /// Warnings for the response.
     pub warnings: Warnings,
-    /// When its time is up; a session has as much as it likes.
+    /// The deadline; streaming sessions have none.
     pub until: Option<Instant>,
 }
 
 impl Call {
-    /// A request whose address was read already, without a body.
+    /// A request with a parsed URL and no body.
     #[must_use]
     pub fn new(user: Arc<UserInfo>, info: RequestInfo, mut head: http::request::Parts, peer: Option<IpAddr>) -> Self {
         let upgrade = Mutex::new(head.extensions.remove());
@@ -54,7 +54,7 @@ impl Call {
         }
     }
 
-    /// What this server asks of itself.
+    /// A request from the API server's own user.
     #[must_use]
     pub fn of_itself(method: http::Method, path: http::Uri, body: &serde_json::Value) -> Self {
         let (head, ()) = Request::new(()).into_parts();
@@ -62,7 +62,7 @@ impl Call {
         Self { body: Bytes::from(body.to_string()), ..call }
     }
 
-    /// Does what goes on with the connection after the answer: until then the request has not ended.
+    /// Spawns the task that serves an upgraded connection after the response. The audit event completes when the task ends.
     pub fn go_on(&self, task: impl Future<Output = ()> + Send + 'static) {
         let entry = self.entry.clone();
         tokio::spawn(async move {
@@ -71,8 +71,8 @@ impl Call {
         });
     }
 
-    /// Takes note of a Status that is the answer.
-    pub fn told(&self, status: &Status) {
+    /// Records the response's Status in the audit event.
+    pub fn record_status(&self, status: &Status) {
         if let Some(entry) = &self.entry {
             entry.told(status);
         }

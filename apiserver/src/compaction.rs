@@ -1,8 +1,7 @@
-//! Compaction: history that no watch can want any more is given up, every five minutes unless somebody chose otherwise.
+//! Periodic compaction of store history that watches no longer need, by default every five minutes.
 //!
-//! All API servers try; a key in the store decides who does it, the same that kube-apiserver uses, so that both may
-//! share a store. In: the revision of the last round. Out: the store compacted up to it: what is kept is one
-//! to two rounds of history.
+//! Every API server attempts it, and a key in the store decides which one compacts. kube-apiserver uses the same key, so the two
+//! can share a store. Each round compacts up to the revision of the previous round, which keeps one to two intervals of history.
 
 use std::{sync::Arc, time::Duration};
 
@@ -59,7 +58,7 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
         failure: vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get)) }],
     };
     let answer = match kv.txn(request).await {
-        Err(Error::NoSpace) => return make_room(kv, last, read).await.map_err(|error| error.to_string()),
+        Err(Error::NoSpace) => return compact_full_store(kv, last, read).await.map_err(|error| error.to_string()),
         answer => answer.map_err(|error| error.to_string())?,
     };
     let revision = answer.header.map_or(0, |header| header.revision);
@@ -80,10 +79,10 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
 
 /// A round where the store has no room for the key that decides who compacts. There will be none before history goes, so that every
 /// server gives up what it may.
-async fn make_room(kv: &dyn Kv, last: Round, read: pb::RangeRequest) -> Result<Round, Error> {
+async fn compact_full_store(kv: &dyn Kv, last: Round, read: pb::RangeRequest) -> Result<Round, Error> {
     if last.revision > 0 {
         match kv.compact(pb::CompactionRequest { revision: last.revision, physical: false }).await {
-            Ok(_) => tracing::warn!(revision = last.revision, "compacted the store, which has no room left"),
+            Ok(_) => tracing::warn!(revision = last.revision, "compacted the store, which is out of space"),
             // Another server was faster.
             Err(Error::Compacted) => {}
             Err(error) => return Err(error),

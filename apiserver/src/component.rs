@@ -1,8 +1,7 @@
-//! Parts of the control plane that run beside the API server and have ports of their own in Kubernetes: monitoring looks for the
-//! scheduler at :10259 and for the controllers at :10257.
+//! HTTP endpoints of the control plane components that run in the API server's process. Monitoring expects them on their
+//! Kubernetes ports: 10259 for the scheduler and 10257 for the controller manager.
 //!
-//! In: requests of authenticated users. Out: whether the part lives, to everybody; its metrics, to whoever may read those of the
-//! API server. Nothing else is there.
+//! Serves only health checks, to every authenticated user, and metrics, to users who may read the API server's metrics.
 
 use std::{net::SocketAddr, sync::Arc};
 

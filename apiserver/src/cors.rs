@@ -1,7 +1,7 @@
-//! Pages of other origins that may call the API from a browser: `--cors-allowed-origins`.
+//! CORS for browsers: `--cors-allowed-origins`.
 //!
-//! In: regular expressions, and a request's `Origin`. Out: the headers that let a browser go on, as kube-apiserver sets them. They
-//! say nothing of who the user is: that is found out as for any request.
+//! Matches a request's `Origin` against regular expressions and sets the same response headers as kube-apiserver. CORS does not
+//! identify the user; the request is authenticated like any other.
 //! <https://fetch.spec.whatwg.org/#http-cors-protocol>
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};

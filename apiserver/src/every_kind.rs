@@ -1,7 +1,7 @@
-//! Every stored resource through its whole life, as a client sees it.
+//! Tests the lifecycle of every stored resource in the registry, as a client sees it.
 //!
-//! Aim: a kind that is in the registry works. Method: for each stored resource create, read, list, table, watch list,
-//! update, patch, status and delete through the one request path, over a store in memory.
+//! For each resource: create, get, list, table, watch list, update, patch, status and delete, through the normal request path and
+//! with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;

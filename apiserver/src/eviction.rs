@@ -1,7 +1,7 @@
-//! `pods/eviction`: a pod is deleted if its disruption budget lets it go.
+//! `pods/eviction`: deletes a pod if its PodDisruptionBudget allows it.
 //!
-//! In: an Eviction. Out: the pod's deletion begun, or 429 with the cause `DisruptionBudget`. The budget is charged by an
-//! optimistic change of its status before the pod goes, so that evictions through any server share one budget.
+//! Starts the pod's deletion, or returns 429 with the cause `DisruptionBudget`. The budget is decremented by an optimistic update
+//! of its status before the pod is deleted, so evictions through different servers share one budget.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>
 
 use std::time::Duration;
@@ -68,18 +68,23 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
         Value::Null => Value::Null,
         options => decode::decode_delete_options(options.to_string().as_bytes())?,
     };
-    let_go(server, &request, pods, &options).await?;
+    evict_with_retries(server, &request, pods, &options).await?;
     let mut status = Status::success("", "", "", "");
     status.code = 201;
     status.details = None;
-    call.told(&status);
+    call.record_status(&status);
     let status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
     encode::value_in(StatusCode::CREATED, &status, &accepted)
 }
 
 /// Deletes the pod if its budget lets it go. One that goes without being charged has to be then as it was seen here: it may be
 /// ready by now, and missed.
-async fn let_go(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &Value) -> Result<(), Status> {
+async fn evict_with_retries(
+    server: &ApiServer,
+    request: &Request<'_>,
+    pods: &'static Resource,
+    options: &Value,
+) -> Result<(), Status> {
     for _ in 0..ATTEMPTS_MAX {
         let pod = server.storage.get(pods, request.namespace, request.name).await?.encoded.value();
         // Another pod than the one that was meant is none that changes all the time.
@@ -98,7 +103,7 @@ async fn let_go(server: &ApiServer, request: &Request<'_>, pods: &'static Resour
             done => return done,
         }
     }
-    Err(too_many(format!("The pod {} changes all the time.", request.name), PROCESSING_SECONDS))
+    Err(too_many(format!("The pod {} was modified during every eviction attempt.", request.name), PROCESSING_SECONDS))
 }
 
 /// Marks and deletes the pod.

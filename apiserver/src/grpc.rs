@@ -1,8 +1,8 @@
-//! The API over gRPC, on the port of REST and by the same path: a call becomes the request that REST would have
-//! got, and goes through authorization and the handlers with it.
+//! The API over gRPC, on the REST port. Each call is translated to the equivalent REST request and goes through the same
+//! authorization and handlers.
 //!
-//! In: calls of `kontiki.api.v1.Resources`, health, reflection. Out: the same objects, as the same JSON; errors carry
-//! Kubernetes' Status in their details.
+//! Serves `kontiki.api.v1.Resources`, health and reflection. Objects are the same JSON as in REST, and errors carry the
+//! Kubernetes Status in their details.
 
 use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
@@ -63,7 +63,7 @@ impl Grpc {
         let mut routes = Routes::new(resources).add_service(health_service.max_decoding_message_size(QUESTION_BYTES_MAX));
         match reflection() {
             Ok(service) => routes = routes.add_service(service.max_decoding_message_size(QUESTION_BYTES_MAX)),
-            Err(error) => tracing::error!(error, "there is no server reflection"),
+            Err(error) => tracing::error!(error, "cannot start gRPC server reflection"),
         }
         Self { routes: routes.prepare() }
     }
@@ -211,7 +211,7 @@ async fn whole(response: HttpResponse<Body>) -> Result<Bytes, Status> {
     while let Some(frame) = body.frame().await {
         let piece = frame.map_err(|error| Status::internal(error.to_string()))?.into_data().unwrap_or_default();
         if all.len() + piece.len() > ANSWER_BYTES_MAX {
-            return Err(Status::resource_exhausted("the answer is too large: ask for it a page at a time"));
+            return Err(Status::resource_exhausted("the response is too large: use pagination"));
         }
         all.extend_from_slice(&piece);
     }
@@ -304,7 +304,7 @@ fn events(
             }
             searched = rest.len();
             if searched > EVENT_BYTES_MAX {
-                return Err(Status::resource_exhausted("an event is too large"));
+                return Err(Status::resource_exhausted("a watch event is too large"));
             }
             match pieces.next().await {
                 Some(piece) => rest.extend_from_slice(&piece?),

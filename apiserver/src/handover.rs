@@ -1,10 +1,9 @@
-//! Connections that somebody else has accepted. Whoever leads a port's clients to servers hands over the connection itself, so
-//! that no byte of it takes a detour.
+//! Receives client connections that another process has accepted. A port forwarder passes the connection's file descriptor to the
+//! server, so that it does not have to proxy the traffic.
 //!
-//! In comes, in a socket of the file system, a connection for each client, with the client's own as a descriptor. Out comes
-//! the client's. Invariant: the connection that brought a client stays open exactly as long as the client's is in use here. By
-//! that the other side, which keeps a descriptor too, knows when to let go of it; and it can end the connection of a server
-//! that stands still.
+//! For each client the forwarder connects to a Unix socket and sends the client's descriptor. Invariant: that Unix connection
+//! stays open exactly as long as the client's connection is in use here. The forwarder keeps a copy of the descriptor, which it
+//! closes when the Unix connection ends and with which it can disconnect the client from a stalled server.
 
 use std::io::{Error, IoSlice, IoSliceMut, Result};
 use std::mem::MaybeUninit;
@@ -17,13 +16,13 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
 /// A client's connection that was handed over.
-pub struct Handed {
+pub struct PassedConnection {
     client: TcpStream,
     /// What it came by.
     _receipt: UnixStream,
 }
 
-impl Handed {
+impl PassedConnection {
     /// Takes the client's connection that comes by this one.
     ///
     /// # Errors
@@ -51,16 +50,16 @@ fn descriptor(from: &UnixStream) -> Result<OwnedFd> {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    descriptor.ok_or_else(|| Error::other("no connection came"))
+    descriptor.ok_or_else(|| Error::other("no file descriptor was received"))
 }
 
-impl AsyncRead for Handed {
+impl AsyncRead for PassedConnection {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         Pin::new(&mut self.client).poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Handed {
+impl AsyncWrite for PassedConnection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
         Pin::new(&mut self.client).poll_write(context, bytes)
     }
@@ -105,7 +104,7 @@ mod tests {
         sendmsg(&ours, &[IoSlice::new(&[0])], &mut beside, SendFlags::empty()).unwrap();
         drop(accepted);
 
-        let mut handed = Handed::receive(theirs).await.unwrap();
+        let mut handed = PassedConnection::receive(theirs).await.unwrap();
         assert_eq!(handed.client().peer_addr().ok(), client.local_addr().ok());
         client.write_all(b"question").await.unwrap();
         let mut heard = [0; 8];
@@ -122,9 +121,9 @@ mod tests {
     async fn a_connection_that_brings_nothing_is_refused() {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         ours.write_all(b"x").await.unwrap();
-        assert!(Handed::receive(theirs).await.is_err());
+        assert!(PassedConnection::receive(theirs).await.is_err());
         let (ours, theirs) = UnixStream::pair().unwrap();
         drop(ours);
-        assert!(Handed::receive(theirs).await.is_err());
+        assert!(PassedConnection::receive(theirs).await.is_err());
     }
 }

@@ -1,8 +1,7 @@
-//! The Kubernetes API over the store: REST for the ecosystem, gRPC beside it.
+//! The Kubernetes API server: serves the store over REST, for Kubernetes clients, and over gRPC.
 //!
-//! In: requests of authenticated users. Out: objects, lists, watches and statuses, with every change
-//! committed to the store first. Invariant: nothing reaches the store that was not authorized,
-//! admitted and validated, whichever door it came in by.
+//! Takes requests of authenticated users and returns objects, lists, watches and statuses. Every change is committed to the store
+//! before the response is sent. Invariant: every write is authorized, admitted and validated, regardless of its transport.
 
 pub mod addresses;
 pub mod admission;

@@ -1,4 +1,4 @@
-//! What a request may cost.
+//! Size and time limits of requests.
 
 use std::time::Duration;
 

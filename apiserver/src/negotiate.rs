@@ -1,6 +1,6 @@
-//! In which form and encoding a client wants an answer: read off its `Accept` header.
+//! Content negotiation: selects the representation and media type of a response from the `Accept` header.
 //!
-//! Entries are tried by their q-value, then in their order; the first that this server has wins.
+//! Entries are tried by q-value and then in header order. The first one that this server supports is used.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#alternate-representations-of-resources>
 
 use http::{HeaderMap, HeaderValue, header};

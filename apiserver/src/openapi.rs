@@ -1,4 +1,4 @@
-//! `/openapi/v2`, and `/openapi/v3` with its index and a document per group version, made when they are first asked for.
+//! `/openapi/v2`, and `/openapi/v3` with its index and one document per group version. Documents are built on first request.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! JSON indented, for people: `?pretty=true`, and programs that people read.
+//! Pretty-printed JSON, for `?pretty=true` and for user agents whose output people read.
 //!
-//! Answers are made without indentation; those that are asked for so are indented as they leave, members in their order.
+//! Handlers produce compact JSON. It is indented just before the response is sent, preserving the order of members.
 
 use bytes::Bytes;
 use http::{HeaderMap, Response, header};

@@ -1,7 +1,7 @@
-//! An API server whose store is elsewhere: a member that is reached over the network, by two ways.
+//! Tests an API server whose store is a remote member, reached over the network through two endpoints.
 //!
-//! Aim: it serves as one beside its store does, and goes on when one of the ways is cut. Method: a real member on a port of
-//! this machine, and two small forwarders before it, one of which ends.
+//! The server must behave as it does with an embedded store, and keep serving when one endpoint fails. The test runs a real
+//! member on a local port behind two TCP forwarders, and stops one of them.
 #![allow(clippy::unwrap_used)]
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

@@ -1,4 +1,4 @@
-//! What a request asks for: verb, resource, namespace, name, read off its method, path and query.
+//! `RequestInfo`: the verb, resource, namespace and name of a request, parsed from its method, path and query.
 
 use std::collections::HashMap;
 

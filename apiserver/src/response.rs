@@ -1,4 +1,4 @@
-//! Answers: JSON, Status, streams of pieces.
+//! HTTP responses: JSON, Status and streamed bodies.
 
 mod gzip;
 mod packed;

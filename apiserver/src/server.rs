@@ -1,4 +1,4 @@
-//! The port: whoever connects gets a task, in which [`connection`] takes TLS, names the user and answers REST and gRPC alike.
+//! The listener. Each connection gets a task in which [`connection`] terminates TLS, authenticates, and serves REST and gRPC.
 
 mod connection;
 
@@ -16,7 +16,7 @@ use crate::{
     auth::certificate::Followed,
     component::Component,
     grpc::Grpc,
-    handover::Handed,
+    handover::PassedConnection,
     service::{DRAIN, Handle},
     tcp,
 };
@@ -30,10 +30,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The address is taken or not this machine's.
-    #[error("listen on {0}")]
+    #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] std::io::Error),
     /// Nobody can hand over connections.
-    #[error("listen in {0}")]
+    #[error("cannot listen on Unix socket {0}")]
     Handover(PathBuf, #[source] BindError),
 }
 
@@ -62,7 +62,7 @@ async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdo
     let Entrances { address, handover, components } = entrances;
     let listener = kontiki_store::socket::listen(address).map_err(|error| ServeError::Listen(address, error))?;
     let handover = match handover {
-        Some(path) => Some(listen_in_file(path).await?),
+        Some(path) => Some(listen_on_unix_socket(path).await?),
         None => None,
     };
     let connections = TaskTracker::new();
@@ -87,7 +87,7 @@ async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdo
             }
             Ok(Accepted::File(from)) => {
                 connections.spawn(async move {
-                    if let Ok(Ok(handed)) = tokio::time::timeout(HANDOVER_DEADLINE, Handed::receive(from)).await {
+                    if let Ok(Ok(handed)) = tokio::time::timeout(HANDOVER_DEADLINE, PassedConnection::receive(from)).await {
                         tcp::prepare(handed.client());
                         let address = handed.client().peer_addr().ok().map(caller);
                         connection::serve(handed, address, acceptor, server, shutdown).await;
@@ -95,7 +95,7 @@ async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdo
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "accept a connection");
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -112,7 +112,7 @@ async fn accept_for_component(tls: Arc<Followed>, server: Server, shutdown: Canc
     let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
     let listener = match kontiki_store::socket::listen(address) {
         Ok(listener) => listener,
-        Err(error) => return tracing::warn!(%address, %error, "nobody is told here how this component is"),
+        Err(error) => return tracing::warn!(%address, %error, "cannot listen on a component's health and metrics port"),
     };
     let connections = TaskTracker::new();
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
@@ -136,7 +136,7 @@ fn acceptor(tls: &Followed) -> Acceptor {
     Acceptor { tls: tls.config, clients: tls.clients }
 }
 
-async fn listen_in_file(path: PathBuf) -> Result<Listener, ServeError> {
+async fn listen_on_unix_socket(path: PathBuf) -> Result<Listener, ServeError> {
     let bound = Bound::to(&Address::File(path.clone())).await;
     let listening = bound.and_then(|bound| bound.listen().map_err(BindError::File));
     listening.map_err(|error| ServeError::Handover(path, error))

@@ -1,7 +1,7 @@
-//! The API server: options in, a handle out, and the one way of every request.
+//! Assembles the API server: [`start`] takes [`Options`] and returns a [`Handle`].
 //!
-//! authenticate -> authorize -> handler (admit, default, validate, commit). A request that comes in
-//! by [`Handle::call`] is authenticated already; all the rest is the same.
+//! Every request takes the same path: authenticate -> authorize -> handler (admit, default, validate, commit). A request made
+//! through [`Handle::call`] is already authenticated and skips only the first step.
 
 mod connection;
 mod loopback;
@@ -34,7 +34,7 @@ use crate::{
     documents::Documents,
     encryption::Encryption,
     flowcontrol::{self, Gate},
-    handlers::{health::Tally, watch::limit::Watches},
+    handlers::{health::CheckCounts, watch::limit::Watches},
     metrics::{Requests, objects::Objects},
     outbound::loopback::Loopback,
     request::RequestInfo,
@@ -105,7 +105,7 @@ pub struct ApiServer {
     /// What nodes and pods use.
     pub resource_metrics: resource_metrics::Collector,
     /// How checks of its health went.
-    pub health_checks: Tally,
+    pub health_checks: CheckCounts,
     /// What is counted of requests.
     pub counters: Requests,
     pub(crate) gate: Arc<Gate>,
@@ -178,7 +178,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             aggregator: Aggregator::begin(),
             documents: Documents::default(),
             resource_metrics: collector,
-            health_checks: Tally::default(),
+            health_checks: CheckCounts::default(),
             counters,
             gate,
             bootstrapped: CancellationToken::new(),

@@ -1,4 +1,4 @@
-//! What whoever runs a server may choose. The defaults are Kubernetes'.
+//! Settings that the operator of a server can configure. The defaults match Kubernetes.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,7 +1,7 @@
-//! What servers of a cluster do while one of them lags, is cut off, or has no leader.
+//! Tests of a cluster's API servers while one of them lags, is partitioned or has no leader.
 //!
-//! Aim: none tells what may be old as if it were new, and none keeps anybody waiting for ever. Method: three members of a
-//! real store in one process, one of which is cut off from the others and comes back.
+//! No server may present possibly stale data as current, and no request may hang forever. The tests run three real store members
+//! in one process, partition one from the others and reconnect it.
 #![allow(clippy::unwrap_used)]
 
 mod one_store;

@@ -1,8 +1,8 @@
-//! On which task a connection's calls are answered, and whether there are any.
+//! The executor of a connection's requests. It also tracks whether the connection is idle.
 //!
-//! A task of its own costs a call a good part of its processor time: it is made, woken, and wakes the connection's for the answer.
-//! So a call begins where it was read, and only what has to wait for something moves on to a task of its own. Where others of
-//! the same connection are at work, a long one would hold them up: then each has its own from the beginning.
+//! Spawning a task is a large part of a request's CPU time: the task is allocated and woken, and must wake the connection's task
+//! to send the response. A request therefore starts on the task that read it, and moves to its own task only when it has to wait.
+//! If other requests of the connection are in flight, a slow one would block them, so it gets its own task from the start.
 
 use std::{
     pin::Pin,

@@ -1,7 +1,7 @@
-//! What a client is warned of, whatever becomes of its request: `Warning:` headers, as RFC 7234 has them.
+//! `Warning:` response headers (RFC 7234), which are sent whether or not the request succeeds.
 //!
-//! In: texts, from whoever finds something on a request's way. Out: headers of its answer, each once, in their order. Clients and
-//! proxies bound what headers they take: of very many or very long warnings only the beginnings are told.
+//! Any stage of a request can add a warning. Warnings are deduplicated and sent in order. Clients and proxies limit header sizes,
+//! so very many or very long warnings are truncated.
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 
 use http::{HeaderMap, HeaderValue, header};

@@ -1,8 +1,7 @@
-//! Cluster addresses and node ports of Services.
+//! Allocation of cluster IPs and node ports for Services.
 //!
-//! Each one that is given out is a key of its own in the store, taken in the same transaction as
-//! the Service: two API servers can never give out the same, and nothing leaks when one dies. The key of an address is
-//! that of its IPAddress.
+//! Each allocation is a separate key in the store, written in the same transaction as the Service. Two API servers therefore
+//! never allocate the same value, and nothing leaks if one crashes. The key of a cluster IP is the key of its IPAddress object.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

@@ -1,6 +1,6 @@
-//! The networks that Services get their addresses from, and which address is next. Pure.
+//! Service CIDRs and the choice of the next free cluster IP. Pure.
 //!
-//! The lower end of a network is left to those who ask for an address by name.
+//! The lower band of a range is reserved for Services that request a specific address.
 //! <https://kubernetes.io/docs/concepts/services-networking/cluster-ip-allocation/>
 
 use std::{

@@ -1,6 +1,6 @@
-//! Node ports: which a Service holds, which it asks for, and which it is given.
+//! Node port allocation: the ports that a Service holds, requests and is assigned.
 //!
-//! Ports at the lower end are left to those who ask for one by number.
+//! The lower band of the range is reserved for Services that request a specific port.
 //! <https://kubernetes.io/docs/concepts/services-networking/service/#avoid-nodeport-collisions>
 
 use std::{collections::BTreeSet, fmt};
@@ -35,7 +35,7 @@ impl NodePorts {
     /// # Errors
     /// It is neither.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a valid port range: it is FIRST-LAST or FIRST+MORE, such as 30000-32767");
+        let wrong = || format!("{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as 30000-32767");
         let parts = text.split_once('-').map(|(first, last)| (first, last, false));
         let (first, other, is_count) =
             parts.or_else(|| text.split_once('+').map(|(first, more)| (first, more, true))).ok_or_else(wrong)?;

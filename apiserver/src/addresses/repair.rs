@@ -1,9 +1,9 @@
-//! Compares Services with the node ports that are taken, and mends what differs.
+//! Node port repair: compares Services with the allocated node ports and fixes the differences.
 //!
-//! Ports are taken in the transaction that writes their Service, so a difference is nobody's ordinary doing: a store that was
-//! restored, a key that somebody has removed. In: Services and taken ports, both at one revision. Out: ports taken that
-//! lacked it, ports given back that no Service has, and events about what only the Service's owner can mend. The server
-//! beside the store's leader does it.
+//! Ports are allocated in the transaction that writes their Service, so they differ only after an intervention such as a restore
+//! or a manually deleted key. A pass reads Services and allocations at one revision. It allocates missing ports, releases leaked
+//! ones, and records Events for problems that only the Service's owner can fix. It runs on the server whose store member is the
+//! leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,8 +57,8 @@ impl Metrics {
     /// Makes them part of `/metrics`.
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_nodeport_repair_{name}");
-        registry.register(name("port_errors"), "Node ports that were found wrong", self.ports.clone());
-        registry.register(name("reconcile_errors"), "Comparisons that failed", self.failures.clone());
+        registry.register(name("port_errors"), "Number of node port allocation errors detected", self.ports.clone());
+        registry.register(name("reconcile_errors"), "Number of failed node port repair passes", self.failures.clone());
     }
 }
 
@@ -131,7 +131,7 @@ pub async fn run(handle: Handle, metrics: Metrics, cancel: CancellationToken) {
         }
         if let Err(message) = once(&handle, &metrics, Timestamp::now()).await {
             metrics.failures.inc();
-            tracing::warn!(message, "cannot compare Services with the node ports that are taken");
+            tracing::warn!(error = message, "node port repair failed");
         }
     }
 }
@@ -161,7 +161,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
         metrics.ports.get_or_create(&Labels { r#type: label }).inc();
         let service = &services[index];
         let (namespace, name) = (meta::namespace(service), meta::name(service));
-        tracing::warn!(namespace, name, port, reason, "a node port is not as it must be");
+        tracing::warn!(namespace, name, port, reason, "found an inconsistent node port allocation");
         if problem == Problem::NotAllocated {
             let version = meta::resource_version(service).parse().unwrap_or(0);
             let owner = keys::object(resource, namespace, name);
@@ -170,13 +170,13 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
             storage.put_if(&holds, &ports::key(port), value).await.map_err(|status| status.message)?;
         }
         // A namespace that is being deleted takes no events; the other ports are mended all the same.
-        if let Err(message) = tell(handle, service, (reason, &note), now).await {
-            tracing::debug!(namespace, name, message, "the owner of a node port is not told");
+        if let Err(message) = record_event(handle, service, (reason, &note), now).await {
+            tracing::debug!(namespace, name, error = message, "cannot record an Event for a node port problem");
         }
     }
     for port in findings.leaked {
         metrics.ports.get_or_create(&Labels { r#type: "leak" }).inc();
-        tracing::warn!(port, "a node port is taken that no Service has; it is given back");
+        tracing::warn!(port, "releasing a leaked node port that no Service uses");
         let revision = taken.get(&port).copied().unwrap_or(0);
         let holds = [Condition::At(ports::key(port), revision)];
         storage.delete_if(&holds, &ports::key(port)).await.map_err(|status| status.message)?;
@@ -185,7 +185,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
 }
 
 /// Records an event about a Service. One and the same is told once while it is kept.
-async fn tell(handle: &Handle, service: &Value, (reason, note): (&str, &str), now: Timestamp) -> Result<(), String> {
+async fn record_event(handle: &Handle, service: &Value, (reason, note): (&str, &str), now: Timestamp) -> Result<(), String> {
     let (namespace, name) = (meta::namespace(service), meta::name(service));
     let digest = hex::encode(Sha256::digest(format!("{} {reason} {note}", meta::uid(service))));
     let event = json!({
@@ -209,7 +209,7 @@ async fn tell(handle: &Handle, service: &Value, (reason, note): (&str, &str), no
     let answer = handle.call(UserInfo::apiserver(), request.map_err(|error| error.to_string())?).await;
     match answer.status().as_u16() {
         201 | 409 => Ok(()),
-        code => Err(format!("an event was answered with {code}")),
+        code => Err(format!("creating the Event failed with status {code}")),
     }
 }
 

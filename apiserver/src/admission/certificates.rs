@@ -1,5 +1,5 @@
-//! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`; and who has asked for a certificate,
-//! which the server alone writes down.
+//! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`. Also validates issued certificates and
+//! records the requester of a CertificateSigningRequest, which only the server may set.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
 use async_trait::async_trait;

@@ -1,4 +1,4 @@
-//! The chain: who is asked, in which order, about what.
+//! The admission [`Chain`], the [`Plugin`] trait, and the [`Request`] that plugins receive.
 
 use std::time::Instant;
 
@@ -262,12 +262,12 @@ pub trait Plugin: Send + Sync {
 }
 
 /// What plugins are asked to do with an object.
-enum Asked<'a> {
+enum Invocation<'a> {
     Mutate(&'a mut Value),
     Validate(&'a Value),
 }
 
-impl Asked<'_> {
+impl Invocation<'_> {
     fn phase(&self) -> Phase {
         match self {
             Self::Mutate(_) => Phase::Admit,
@@ -278,7 +278,7 @@ impl Asked<'_> {
 
 /// Waits for the cache to have the namespace of a request: webhooks and policies are chosen by its labels, and another server may have
 /// made it a moment ago.
-async fn know_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
+async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
     let is_known = |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
     if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_known) {
         return Ok(());
@@ -324,35 +324,35 @@ impl Chain {
     /// The mutating phase. A second round follows where a webhook or a policy has changed the object.
     pub async fn mutate(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         *request.rounds.lock() = Rounds::default();
-        know_namespace(&self.context, request).await?;
-        self.ask(request, Asked::Mutate(object), old).await
+        wait_for_namespace(&self.context, request).await?;
+        self.run(request, Invocation::Mutate(object), old).await
     }
 
     /// The validating phase.
     pub async fn validate(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        self.ask(request, Asked::Validate(object), old).await
+        self.run(request, Invocation::Validate(object), old).await
     }
 
     /// Asks the plugins, and takes note of how long that took all together.
-    async fn ask(&self, request: &Request<'_>, mut asked: Asked<'_>, old: &Value) -> Result<(), Status> {
-        let (begun, phase) = (Instant::now(), asked.phase());
-        let mut answer = self.ask_each(request, &mut asked, old).await;
-        if answer.is_ok() && matches!(asked, Asked::Mutate(_)) && request.rounds.lock().go_on() {
-            answer = self.ask_each(request, &mut asked, old).await;
+    async fn run(&self, request: &Request<'_>, mut invocation: Invocation<'_>, old: &Value) -> Result<(), Status> {
+        let (begun, phase) = (Instant::now(), invocation.phase());
+        let mut answer = self.run_plugins(request, &mut invocation, old).await;
+        if answer.is_ok() && matches!(invocation, Invocation::Mutate(_)) && request.rounds.lock().go_on() {
+            answer = self.run_plugins(request, &mut invocation, old).await;
         }
         self.times.observe(phase, request.operation, answer.is_err(), begun);
         answer
     }
 
     /// Asks each plugin that has a say until one refuses, and takes note of how long each took.
-    async fn ask_each(&self, request: &Request<'_>, asked: &mut Asked<'_>, old: &Value) -> Result<(), Status> {
+    async fn run_plugins(&self, request: &Request<'_>, invocation: &mut Invocation<'_>, old: &Value) -> Result<(), Status> {
         for (plugin, times) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request)) {
             let began = Instant::now();
-            let answer = match asked {
-                Asked::Mutate(object) => plugin.mutate(&self.context, request, object, old).await,
-                Asked::Validate(object) => plugin.validate(&self.context, request, object, old).await,
+            let answer = match invocation {
+                Invocation::Mutate(object) => plugin.mutate(&self.context, request, object, old).await,
+                Invocation::Validate(object) => plugin.validate(&self.context, request, object, old).await,
             };
-            times.observe(asked.phase(), request.operation, answer.is_err(), began);
+            times.observe(invocation.phase(), request.operation, answer.is_err(), began);
             answer?;
         }
         Ok(())

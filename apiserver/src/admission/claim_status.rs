@@ -1,7 +1,7 @@
-//! `ResourceClaimStatus`: who may say which devices a claim has, and who what has become of them.
+//! `ResourceClaimStatus`: authorizes changes to a ResourceClaim's allocation and to the status of its devices.
 //!
-//! Kubernetes has no plugin of that name; it judges the same when it validates a claim's status, by two subresources that no
-//! path leads to: `resourceclaims/binding`, and `resourceclaims/driver` with the name of a driver.
+//! Kubernetes has no plugin of this name. It makes the same checks when it validates a claim's status, using two synthetic
+//! subresources that have no URL: `resourceclaims/binding`, and `resourceclaims/driver` with the name of a driver.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
 use std::collections::{BTreeMap, BTreeSet};

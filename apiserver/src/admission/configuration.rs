@@ -1,6 +1,6 @@
-//! The file of `--admission-control-config-file`: an `AdmissionConfiguration`, which says what plugins do.
+//! Parses the `AdmissionConfiguration` of `--admission-control-config-file`.
 //!
-//! In: its text, and a way to read the files that it names. Out: the plugins' settings, or the first mistake.
+//! Takes the file's text and a function that reads the files it refers to. Returns the plugins' settings or the first error.
 //! <https://kubernetes.io/docs/reference/config-api/apiserver-config.v1/#apiserver-config-k8s-io-v1-AdmissionConfiguration>
 
 use std::{io, path::Path};
@@ -53,7 +53,7 @@ pub enum ConfigurationError {
     #[error("{0}: {1}")]
     File(String, io::Error),
     /// A plugin that takes no configuration here.
-    #[error("plugin {0:?} takes no configuration here")]
+    #[error("configuration of plugin {0:?} is not supported")]
     Plugin(String),
     /// A value means nothing.
     #[error("{0}")]
@@ -219,7 +219,7 @@ mod tests {
                 "{name: ResourceQuota, configuration: {apiVersion: apiserver.config.k8s.io/v1, kind: ResourceQuotaConfiguration, limitedResources: [{}]}}",
                 "limitedResources[0].resource: Required value",
             ),
-            ("{name: Priority, configuration: {a: b}}", "\"Priority\" takes no configuration"),
+            ("{name: Priority, configuration: {a: b}}", "plugin \"Priority\" is not supported"),
             ("{name: PodSecurity, configuration: {kind: X, apiVersion: v1}}", "found X of v1"),
         ] {
             let error = parse(plugin).unwrap_err().to_string();

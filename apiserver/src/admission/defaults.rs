@@ -1,4 +1,4 @@
-//! Classes that are marked as the default one, and `DefaultIngressClass`.
+//! Selects the class that is annotated as the default, and implements `DefaultIngressClass`.
 
 use async_trait::async_trait;
 use kontiki_api::{

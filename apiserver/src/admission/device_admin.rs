@@ -1,6 +1,6 @@
-//! `DeviceAdminAccess`: who may use devices that others have.
+//! `DeviceAdminAccess`: allows claims to request admin access to devices only in namespaces that are labelled for it.
 //!
-//! Kubernetes has no plugin of that name; it judges the same when it validates claims.
+//! Kubernetes has no plugin of this name. It makes the same check when it validates claims.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#admin-access>
 
 use async_trait::async_trait;

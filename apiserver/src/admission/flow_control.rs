@@ -1,5 +1,6 @@
-//! What a server cannot be without stays as it is: the schemas and levels `exempt` and `catch-all`. kube-apiserver checks it with
-//! the kinds' own rules, which here know no defaults.
+//! `MandatoryFlowControl`: rejects changes to the mandatory FlowSchemas and priority levels, `exempt` and `catch-all`.
+//!
+//! kube-apiserver checks this in the validation of these kinds, which here has no access to the default objects.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/flow-control/#mandatory-configuration-objects>
 
 use async_trait::async_trait;

@@ -1,4 +1,4 @@
-//! `LimitRanger`: what a container requests and may use where it does not say, and bounds for what is said.
+//! `LimitRanger`: sets default requests and limits on containers, and enforces the bounds of the namespace's LimitRanges.
 //! <https://kubernetes.io/docs/concepts/policy/limit-range/>
 
 use std::collections::HashSet;

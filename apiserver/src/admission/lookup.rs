@@ -1,4 +1,4 @@
-//! What plugins look up. Who owns the fields of these objects is left out.
+//! Object lookups for admission plugins. Decoded objects omit `managedFields`.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value>
 }
 
 /// All objects of a kind of which there are few, in the order of their names: decoded once, not for each request.
-pub fn few(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
+pub fn all_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
     let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()
 }

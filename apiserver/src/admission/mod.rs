@@ -1,14 +1,15 @@
-//! What a write must satisfy beyond its kind's own rules, and what the server adds to it.
+//! Admission control: the checks and mutations that apply to a write in addition to its kind's own validation.
 //!
-//! In: a [`Request`], the object that is about to be stored and the one that is stored. Out: the object, completed, or a
-//! refusal in Kubernetes' words. A [`Chain`] is plugins in Kubernetes' order; all of them may change the object first, and once
-//! more if a webhook or policy has, then all of them look at what will be stored. Invariant: both phases see the very object of
-//! the transaction that commits it, so a change that is computed again is admitted again.
+//! Takes a [`Request`], the new object and the stored one. Returns the mutated object, or a rejection with Kubernetes' message. A
+//! [`Chain`] holds the plugins in Kubernetes' order. The mutating phase runs first, and runs again if a webhook or policy changed
+//! the object; the validating phase then checks what will be stored. Invariant: both phases see the object of the transaction
+//! that commits it, so an update that is recomputed is admitted again.
 //!
-//! A new plugin is one file that implements [`Plugin`] and one line in [`plugins`]. What decides in it is a pure function
-//! of objects; what it looks up comes from the caches.
+//! To add a plugin, implement [`Plugin`] in a new file and add one line to [`plugins`]. Its decision is a pure function of
+//! objects, which it reads from the caches through the [`Context`].
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/>
 
+mod assigned_node;
 mod certificates;
 mod chain;
 mod claim_status;
@@ -20,7 +21,6 @@ pub mod flow_control;
 mod limit_ranger;
 pub mod lookup;
 pub mod namespace;
-mod node_of_pod;
 mod node_restriction;
 mod node_taint;
 mod optional;
@@ -76,10 +76,10 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(certificates::CertificateSigning),
         Box::new(certificates::CertificateSubjectRestriction),
         Box::new(defaults::DefaultIngressClass),
-        Box::new(node_of_pod::PodTopologyLabels),
+        Box::new(assigned_node::PodTopologyLabels),
         Box::new(optional::DenyServiceExternalIPs),
-        Box::new(node_of_pod::NodeDeclaredFeatureValidator),
-        Box::new(node_of_pod::PodResizeValidator),
+        Box::new(assigned_node::NodeDeclaredFeatureValidator),
+        Box::new(assigned_node::PodResizeValidator),
         Box::new(role_grants::RoleGrants),
         Box::new(parameters::ParameterGrants),
         Box::new(flow_control::MandatoryFlowControl),

@@ -1,8 +1,8 @@
-//! `NamespaceLifecycle`: nothing is created where there is no namespace or where one ends.
+//! `NamespaceLifecycle`: rejects the creation of objects in a namespace that does not exist or is terminating.
 //!
-//! That a namespace ends is a key of its own, from the write that begins its end to the one that removes it. Whatever is created
-//! compares that key in its transaction: nothing that was admitted a moment before comes after the namespace was emptied, and a
-//! namespace may change otherwise as often as it likes.
+//! A terminating namespace has a marker key in the store, from the write that starts its deletion to the one that removes it.
+//! Every create checks that key in its transaction, so an object that was admitted just before cannot be stored after the
+//! namespace was emptied. Other changes to the namespace do not conflict with creates.
 
 use async_trait::async_trait;
 use kontiki_api::{object::meta, registry::reviews::LOCAL_SUBJECT_ACCESS_REVIEWS, resources::NAMESPACES, status::Status};

@@ -1,4 +1,4 @@
-//! `TaintNodesByCondition`: a new node takes no pods before its controller has seen it ready.
+//! `TaintNodesByCondition`: taints a new node so that no pods are scheduled to it until the node controller has seen it ready.
 
 use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::NODES, status::Status};

@@ -1,5 +1,5 @@
-//! Nobody has a policy read for them what they may not read: writes of admission policies that take parameters, and of their bindings.
-//! kube-apiserver checks it in the storage of these kinds.
+//! `ParameterGrants`: a user who writes an admission policy with parameters, or a binding of one, must be allowed to read those
+//! parameters. kube-apiserver checks this in the storage layer of these kinds.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/#parameter-resources>
 

@@ -1,4 +1,4 @@
-//! `Priority`: how important a pod is, by the class that it names.
+//! `Priority`: sets a pod's priority from its PriorityClass.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>
 
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Plugin for Priority {
         }
         let name = text(object, "/spec/priorityClassName").to_owned();
         let class = if name.is_empty() {
-            global_default(&lookup::few(&context.storage, &PRIORITY_CLASSES))
+            global_default(&lookup::all_decoded(&context.storage, &PRIORITY_CLASSES))
         } else {
             let missing = || request.forbidden(format!("no PriorityClass with name {name} was found"));
             Some(Arc::new(lookup::find(&context.storage, &PRIORITY_CLASSES, "", &name).await?.ok_or_else(missing)?))
@@ -56,7 +56,7 @@ impl Plugin for Priority {
         if !request.is(&PRIORITY_CLASSES) || request.operation == Operation::Delete || object["globalDefault"] != true {
             return Ok(());
         }
-        match global_default(&lookup::few(&context.storage, &PRIORITY_CLASSES)) {
+        match global_default(&lookup::all_decoded(&context.storage, &PRIORITY_CLASSES)) {
             Some(other) if request.operation == Operation::Create || meta::name(&other) != meta::name(object) => {
                 let name = meta::name(&other);
                 let why = format!("PriorityClass {name} is already marked as default. Only one default can exist");

@@ -1,8 +1,8 @@
-//! The second round of the mutating phase.
+//! Reinvocation: the second round of the mutating phase.
 //!
-//! Where a webhook or a policy has changed an object, every plugin is asked once more, for what they added has not been seen by
-//! those before them. Of the webhooks and policies themselves only those are asked again that want to be, were asked before,
-//! and whose object has changed since.
+//! If a webhook or policy changed the object, every plugin runs once more, because earlier plugins have not seen the change. A
+//! webhook or policy itself is reinvoked only if its `reinvocationPolicy` is `IfNeeded`, it was invoked in the first round, and
+//! the object has changed since.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#reinvocation-policy>
 
 use std::collections::{BTreeMap, HashSet};

@@ -1,8 +1,9 @@
-//! `ResourceQuota`: what a namespace's objects use together stays within its quotas.
+//! `ResourceQuota`: keeps the total usage of a namespace's objects within its quotas.
 //!
-//! Usage is charged before the object is stored, by an optimistic change of the quota's status; the quota controller
-//! counts again what was charged and never stored. Charges of one namespace wait for one another in this process and are
-//! written together, so that only those of other servers race. What a configuration limits needs a quota to be used at all.
+//! Usage is charged before the object is stored, by an optimistic update of the quota's status. The quota controller's recount
+//! corrects charges for objects that were never stored. This process queues the charges of a namespace and writes them in
+//! batches, so they race only with those of other servers. The configuration's `limitedResources` can be used only if a quota
+//! covers them.
 
 mod charges;
 
@@ -19,7 +20,7 @@ use kontiki_api::{
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use self::charges::{Charge, Line, Refusal};
+use self::charges::{Charge, ChargeQueue, Refusal};
 use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Groups and plurals of what is never charged.
@@ -28,7 +29,7 @@ const FREE: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 /// The plugin.
 pub struct ResourceQuota {
     limited: Vec<Limited>,
-    lines: Mutex<HashMap<String, Arc<Line>>>,
+    lines: Mutex<HashMap<String, Arc<ChargeQueue>>>,
 }
 
 #[async_trait]
@@ -67,7 +68,7 @@ impl Plugin for ResourceQuota {
         let line = self.line(request.namespace);
         let (object, old, is_status) = (object.clone(), old.clone(), request.subresource == "status");
         let charge = Charge { key, object, old, extended, is_status, dry_run: request.dry_run };
-        let verdict = line.pass(&context.storage, request.namespace, charge).await;
+        let verdict = line.submit(&context.storage, request.namespace, charge).await;
         self.forget(request.namespace);
         verdict.map_err(|refusal| match refusal {
             Refusal::Exceeds(why) => request.forbidden(why),
@@ -99,7 +100,7 @@ impl ResourceQuota {
         })
     }
 
-    fn line(&self, namespace: &str) -> Arc<Line> {
+    fn line(&self, namespace: &str) -> Arc<ChargeQueue> {
         Arc::clone(self.lines.lock().entry(namespace.to_owned()).or_default())
     }
 

@@ -1,5 +1,7 @@
-//! Nobody grants what they do not hold: writes of roles and bindings. kube-apiserver checks it in the storage of these
-//! kinds; here it is the last of the built-in plugins, so that it sees what will be stored.
+//! `RoleGrants`: prevents privilege escalation, so that users cannot write roles or bindings that grant permissions they lack.
+//!
+//! kube-apiserver checks this in the storage layer of these kinds. Here it follows the standard built-in plugins, and it sees the
+//! object that will be stored.
 
 use async_trait::async_trait;
 use kontiki_api::status::Status;

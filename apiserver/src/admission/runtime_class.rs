@@ -1,4 +1,4 @@
-//! `RuntimeClass`: what a pod's runtime costs beside its containers, and where it can run.
+//! `RuntimeClass`: applies the overhead and the scheduling constraints of a pod's RuntimeClass.
 //! <https://kubernetes.io/docs/concepts/containers/runtime-class/>
 
 use async_trait::async_trait;

@@ -1,4 +1,4 @@
-//! `ServiceAccount`: a pod runs as an account of its namespace and finds its token in a well-known place.
+//! `ServiceAccount`: assigns a ServiceAccount of its namespace to each pod and mounts the token at the well-known path.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#serviceaccount-admission-controller>
 
 mod secrets;

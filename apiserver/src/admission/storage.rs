@@ -1,4 +1,4 @@
-//! `DefaultStorageClass`, `PersistentVolumeClaimResize` and `StorageObjectInUseProtection`: claims and volumes.
+//! Plugins for claims and volumes: `DefaultStorageClass`, `PersistentVolumeClaimResize` and `StorageObjectInUseProtection`.
 
 use async_trait::async_trait;
 use kontiki_api::{

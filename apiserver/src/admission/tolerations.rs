@@ -1,4 +1,4 @@
-//! `DefaultTolerationSeconds`: how long a pod bears a node that fails, where it does not say.
+//! `DefaultTolerationSeconds`: adds default tolerations for not-ready and unreachable nodes to pods that have none for them.
 
 use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::PODS, status::Status};

@@ -1,4 +1,4 @@
-//! Access decisions: runs the configured authorizers in order, and rechecks a denial once the caches have caught up with the store.
+//! Access decisions: runs the configured authorizers in order, and rechecks a denial once the caches are up to date.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Addresses and ports for a Service on its way to the store: chosen, and chosen again while somebody else was faster.
+//! Allocates the cluster IPs and node ports for one write of a Service, and picks others if a concurrent write takes them first.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -67,12 +67,12 @@ impl<'a> Allocation<'a> {
             return Ok(guard);
         }
         self.server.storage.catch_up().await?;
-        let (ports, seen) = self.look().await?;
+        let (ports, seen) = self.allocated_ports().await?;
         *service = asked;
         let guard = self.choose(service, old, &ports)?;
         let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
         let refusals: Vec<Refusal> = taken.filter_map(|claim| claim.refusal.clone()).collect();
-        if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(told(meta::name(service), refusals)) }
+        if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(to_status(meta::name(service), refusals)) }
     }
 
     /// `ports` are the keys of those that are known to be taken.
@@ -93,28 +93,28 @@ impl<'a> Allocation<'a> {
             now: Timestamp::now(),
         };
         let name = meta::name(service).to_owned();
-        addresses::allocate(service, old, &choice).map_err(|refusal| told(&name, vec![refusal]))
+        addresses::allocate(service, old, &choice).map_err(|refusal| to_status(&name, vec![refusal]))
     }
 
     /// Goes on after keys were taken by somebody else.
     ///
     /// # Errors
     /// What was asked for by name is taken, or nothing was free for too long.
-    pub async fn lost(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
+    pub async fn on_conflict(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
         if !refusals.is_empty() {
-            return Err(told(name, refusals));
+            return Err(to_status(name, refusals));
         }
         self.attempts += 1;
         if self.attempts > ATTEMPTS {
             return Err(Status::internal_error(format!("failed to allocate a serviceIP for Service {name:?}: range is full")));
         }
         self.random = rand::random();
-        (self.ports, _) = self.look().await?;
+        (self.ports, _) = self.allocated_ports().await?;
         Ok(())
     }
 
     /// The keys of all ports that are taken now.
-    async fn look(&self) -> Result<(BTreeSet<String>, Seen), Status> {
+    async fn allocated_ports(&self) -> Result<(BTreeSet<String>, Seen), Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(NODE_PORTS_PREFIX.as_bytes()),
             range_end: keys::range_end(NODE_PORTS_PREFIX),
@@ -128,7 +128,7 @@ impl<'a> Allocation<'a> {
 }
 
 /// What a client is told.
-fn told(name: &str, refusals: Vec<Refusal>) -> Status {
+fn to_status(name: &str, refusals: Vec<Refusal>) -> Status {
     let mut errors = Vec::new();
     for refusal in refusals {
         match refusal {

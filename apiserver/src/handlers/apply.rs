@@ -1,6 +1,6 @@
-//! patch with `application/apply-patch+yaml`: server-side apply of an object or a part of it.
+//! Server-side apply of an object or subresource: a patch of type `application/apply-patch+yaml`.
 //!
-//! An object that is not there is created, if the user may create it.
+//! An object that does not exist is created, if the user is authorized to create it.
 
 use std::sync::Arc;
 

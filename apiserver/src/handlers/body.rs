@@ -1,4 +1,4 @@
-//! Bodies of requests, in any encoding.
+//! Reads request bodies and decodes them from JSON, YAML or protobuf.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -51,7 +51,7 @@ where
             }
         }
     };
-    let late = |_| Status::timeout("the body of the request did not come in time", 0);
+    let late = |_| Status::timeout("timed out reading the request body", 0);
     let received = tokio::time::timeout(BODY_DEADLINE, reading).await.map_err(late)?;
     if received.as_ref().is_err_and(|status| status.code == 413) {
         // The task outlives this wait.

@@ -1,4 +1,4 @@
-//! What becomes of an object that is changed: admitted, prepared, validated, admitted.
+//! One attempt of an update: mutating admission, preparation by the kind's strategy, validation, and validating admission.
 
 use jiff::Timestamp;
 use kontiki_api::{

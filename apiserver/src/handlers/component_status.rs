@@ -1,7 +1,7 @@
-//! componentstatuses: made from what this server knows when somebody asks, and kept nowhere.
+//! `componentstatuses`: computed from this server's state for each request and never stored.
 //!
-//! Kubernetes has deprecated the resource; what is left of it are old habits and old clients. A
-//! controller manager and a scheduler are healthy while somebody renews their Lease.
+//! Kubernetes has deprecated the resource, but old clients and scripts still read it. The controller manager and the scheduler
+//! count as healthy while their Lease is being renewed.
 
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
@@ -64,7 +64,7 @@ fn statuses(server: &ApiServer) -> Vec<Value> {
     let led = LED.into_iter().map(|(name, lease)| {
         let lease = leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
         let alive = lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
-        component(name, if alive { Ok("ok") } else { Err("nobody renews the component's lease") })
+        component(name, if alive { Ok("ok") } else { Err("the component's Lease is not being renewed") })
     });
     led.chain(std::iter::once(store)).collect()
 }

@@ -1,7 +1,8 @@
-//! Objects in the form and encoding that the client asked for.
+//! Encodes objects in the representation and media type that the client requested.
 //!
-//! What is asked for most, an object's own JSON, is the cache's own bytes; its protobuf and its row in a table are made on first use
-//! and kept beside them. Metadata alone is cut out of them. Everything else is decoded, and made for the one answer.
+//! The most common case, an object's own JSON, is served from the cache's bytes. Its protobuf encoding and its table row are
+//! built on first use and cached with it. Metadata-only responses are sliced from those bytes. Anything else is decoded and
+//! encoded for each response.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};

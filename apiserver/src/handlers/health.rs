@@ -1,6 +1,6 @@
-//! `/healthz`, `/livez` and `/readyz`: whether this server lives, and whether it can serve.
+//! `/healthz`, `/livez` and `/readyz`: liveness and readiness checks.
 //!
-//! The checks have kube-apiserver's names, which probes and dashboards ask for one by one.
+//! The checks have kube-apiserver's names, because probes and dashboards request them individually.
 //! <https://kubernetes.io/docs/reference/using-api/health-checks/>
 
 use std::collections::BTreeMap;
@@ -107,7 +107,7 @@ pub fn health(server: &ApiServer) -> Vec<Check> {
 pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let [ping, log, store] = basics(server);
     let readiness = ("etcd-readiness", store.1.clone());
-    let cache = ("informer-sync", unless(is_synced(server), "the watch cache is not filled yet"));
+    let cache = ("informer-sync", unless(is_synced(server), "the watch cache has not synced yet"));
     let is_ending = server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
     let shutdown = ("shutdown", unless(!is_ending, "process is shutting down"));
     let first = [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([cache]);
@@ -116,7 +116,7 @@ pub fn readiness(server: &ApiServer) -> Vec<Check> {
 
 /// How often each check went which way: kind of the question, name, `success` or `error`.
 #[derive(Default)]
-pub struct Tally(Mutex<BTreeMap<(&'static str, &'static str, &'static str), u64>>);
+pub struct CheckCounts(Mutex<BTreeMap<(&'static str, &'static str, &'static str), u64>>);
 
 /// The checks as metrics, for objectives of a service's level.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>

@@ -20,7 +20,6 @@ use crate::{
 };
 
 /// The hooks of one write, with the state that they keep between its attempts.
-#[expect(clippy::large_enum_variant, reason = "it is part of the handler's future; a box would add an allocation")]
 pub(super) enum Hooks<'a> {
     /// The resource has no hooks.
     None,
@@ -68,7 +67,7 @@ impl<'a> Hooks<'a> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, requested } => {
-                allocation.lost(meta::name(requested), refusals).await?;
+                allocation.on_conflict(meta::name(requested), refusals).await?;
                 let mut service = requested.clone();
                 let guard = allocation.guard(&mut service, None).await?;
                 Ok((service, guard))
@@ -88,7 +87,7 @@ impl<'a> Hooks<'a> {
     pub async fn retry_update(&mut self, name: &str, refusals: Vec<Refusal>) -> Result<(), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
-            Self::Service { allocation, .. } => allocation.lost(name, refusals).await,
+            Self::Service { allocation, .. } => allocation.on_conflict(name, refusals).await,
         }
     }
 }

@@ -1,10 +1,10 @@
-//! One file a kind of request: from a [`Call`](crate::service::Call) to an answer.
+//! Request handlers, one module per kind of request: each turns a [`Call`](crate::call::Call) into a response or a Status.
 //!
-//! In: who asks, for what, with which body. Out: an answer or a Status. Everything that reads or
-//! writes goes through [`crate::storage`]; what may be written is decided by pure functions.
+//! All reads and writes go through [`crate::storage`]. Pure functions decide what may be written.
 
 mod allocation;
 pub mod apply;
+pub mod binding;
 pub mod body;
 mod change;
 pub mod component_status;
@@ -12,16 +12,15 @@ pub mod delete;
 pub mod encode;
 pub mod health;
 mod hooks;
-mod itself;
 mod options;
 pub mod ownership;
 pub mod paths;
 pub mod read;
 pub mod scale;
-pub mod subresource;
 pub mod watch;
 pub mod write;
 mod yaml;
+mod zpages;
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! What the query of a write asks for beside the object: dry run, field validation, manager, force.
+//! Parses the query options of a write: `dryRun`, `fieldValidation`, `fieldManager` and `force`.
 
 use http::header;
 use kontiki_api::{

@@ -1,4 +1,5 @@
-//! `managedFields` on the way of a write: who wrote, through which path, and which fields that path does not set.
+//! Updates `managedFields` during a write: records the manager and subresource, and ignores the fields that the subresource does
+//! not set.
 
 use jiff::Timestamp;
 use kontiki_api::{

@@ -1,4 +1,4 @@
-//! Paths that are no resource: discovery, OpenAPI, version, metrics.
+//! Non-resource paths: discovery, OpenAPI, version and metrics.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use kontiki_api::{discovery, registry, status::Status, version};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{encode, health, itself, yaml};
+use super::{encode, health, yaml, zpages};
 use crate::{
     aggregation,
     documents::{Name, Served, tagged},
@@ -26,13 +26,13 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
     let of_group = |group: &str| registry::with_custom(served.custom.of_group(group));
     let parts: Vec<&str> = call.info.path.split('/').filter(|part| !part.is_empty()).collect();
     match parts.as_slice() {
-        [] => Ok(indented(&json!({ "paths": itself::paths(server, &groups(&served)) }))),
+        [] => Ok(indented(&json!({ "paths": zpages::paths(server, &groups(&served)) }))),
         ["version"] => Ok(indented(&served_version())),
         ["healthz", check @ ..] => health::answer(call, &health::health(server), check),
         ["livez", check @ ..] => health::answer(call, &health::liveness(server), check),
         ["readyz", check @ ..] => health::answer(call, &health::readiness(server), check),
-        ["statusz"] => itself::statusz(server, call, &groups(&served)),
-        ["flagz"] => itself::flagz(server, call),
+        ["statusz"] => zpages::statusz(server, call, &groups(&served)),
+        ["flagz"] => zpages::flagz(server, call),
         ["metrics"] => {
             server.counters.set_storage_bytes(&*server.storage.kv).await;
             metrics(kontiki_metrics::text(&server.metrics.lock()))

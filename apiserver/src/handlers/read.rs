@@ -1,4 +1,4 @@
-//! get and list.
+//! The `get` and `list` handlers.
 
 use http::{Response, StatusCode};
 use kontiki_api::{

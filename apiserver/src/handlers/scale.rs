@@ -1,4 +1,4 @@
-//! scale: the replicas of a workload, whatever its kind, as one small object.
+//! The `scale` subresource: the replica count of any kind of workload, as a `Scale` object.
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -35,8 +35,8 @@ use crate::{
 
 const COLUMNS: &[Column] = &[
     column("Name", "string", 0, "Name of the workload."),
-    column("Desired", "integer", 0, "Replicas that are wanted."),
-    column("Available", "integer", 0, "Replicas that are there."),
+    column("Desired", "integer", 0, "Desired number of replicas."),
+    column("Available", "integer", 0, "Observed number of replicas."),
     AGE,
 ];
 

@@ -1,4 +1,4 @@
-//! create, update and patch.
+//! The `create`, `update` and `patch` handlers.
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;

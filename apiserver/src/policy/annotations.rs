@@ -1,4 +1,4 @@
-//! What policies write into the audit log.
+//! Audit annotations of admission policies.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Expressions of a policy: their variables, evaluated when they are first used.
+//! Evaluates a policy's CEL expressions. Its `variables` are evaluated lazily, on first use.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,7 +1,7 @@
-//! Admission policies: rules in CEL that the server evaluates itself.
+//! Admission policies: CEL rules that the server evaluates in process.
 //!
-//! In: policies and their bindings as the cache has them, a request. Out: the object as mutating policies changed it,
-//! or a refusal in kube-apiserver's words. `select` finds what applies, `expression` evaluates; both are pure.
+//! Takes a request and the cached policies and bindings. Returns the object as mutated by the policies, or a rejection with
+//! kube-apiserver's message. `select` finds the policies that apply and `expression` evaluates them; neither has side effects.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/>
 
 mod annotations;

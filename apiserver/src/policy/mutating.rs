@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy.
+//! The `MutatingAdmissionPolicy` plugin: applies the apply configurations and JSON patches that matching policies produce.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     admission::{Context, Plugin, Request},
-    webhook::{Concerns, authorizer::Rights, conditions, from_version, in_version, keep_kind, matching, namespace_of},
+    webhook::{Prefilter, authorizer::CelAuthorizer, conditions, from_version, in_version, keep_kind, matching, namespace_of},
 };
 
 /// What an object says of its kind.
@@ -29,7 +29,7 @@ const TYPE: [&str; 2] = ["apiVersion", "kind"];
 
 /// Policies that may change an object.
 #[derive(Default)]
-pub struct MutatingAdmissionPolicy(Concerns);
+pub struct MutatingAdmissionPolicy(Prefilter);
 
 fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.at(pointer).and_then(Value::as_str).unwrap_or_default()
@@ -59,12 +59,13 @@ fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<
     match text(mutation, "/patchType") {
         "ApplyConfiguration" => {
             let configuration = scope.evaluate(text(mutation, "/applyConfiguration/expression"), &mut budget)?;
-            let configuration = to_json(&configuration).filter(Value::is_object).ok_or("not an apply configuration")?;
+            let configuration =
+                to_json(&configuration).filter(Value::is_object).ok_or("the expression did not return an apply configuration")?;
             applied(resource, object, &configuration)
         }
         "JSONPatch" => {
             let patch = scope.evaluate(text(mutation, "/jsonPatch/expression"), &mut budget)?;
-            let patch = to_json(&patch).filter(Value::is_array).ok_or("not a list of JSONPatch")?;
+            let patch = to_json(&patch).filter(Value::is_array).ok_or("the expression did not return a list of JSONPatch")?;
             // A test that fails is the policy's way to leave an object alone.
             let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
@@ -107,7 +108,7 @@ impl Plugin for MutatingAdmissionPolicy {
         if bound.is_empty() {
             return Ok(());
         }
-        let (mut hooks, rights) = (request.hooks(self.name(), object), Rights::of(context));
+        let (mut hooks, rights) = (request.hooks(self.name(), object), CelAuthorizer::of(context));
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
             if !hooks.has_say(&name) {
@@ -132,7 +133,7 @@ async fn apply(
     context: &Context,
     request: &Request<'_>,
     bound: &Bound,
-    rights: &Arc<Rights>,
+    rights: &Arc<CelAuthorizer>,
     object: &mut Value,
     old: &Value,
 ) -> Result<Option<bool>, Status> {
@@ -169,7 +170,7 @@ fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Res
 fn run(
     request: &Request<'_>,
     bound: &Bound,
-    rights: &Arc<Rights>,
+    rights: &Arc<CelAuthorizer>,
     (object, old): (&Value, &Value),
     namespace: Option<&Value>,
 ) -> Result<Option<Value>, String> {

@@ -1,4 +1,4 @@
-//! Which policies apply to a request, under which bindings, with which parameters.
+//! Selects the policies and bindings that match a request, and resolves their parameters.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::{
     admission::{Context, Request, lookup},
     storage::keys,
-    webhook::{Concerns, matching::Matcher},
+    webhook::{Prefilter, matching::Matcher},
 };
 
 /// A policy under a binding, ready to be evaluated.
@@ -52,13 +52,13 @@ impl Bound {
 pub async fn select(
     context: &Context,
     kinds: (&ResourceKey, &ResourceKey),
-    concerns: &Concerns,
+    prefilter: &Prefilter,
     request: &Request<'_>,
     object: &Value,
     old: &Value,
 ) -> Vec<Bound> {
     let mut bound = Vec::new();
-    for (policy, binding, matched) in applying(context, kinds, concerns, request, object, old) {
+    for (policy, binding, matched) in applying(context, kinds, prefilter, request, object, old) {
         let parameters = Box::pin(parameters(context, &policy, &binding, request)).await;
         bound.push(Bound { policy, binding, matched, parameters });
     }
@@ -69,16 +69,16 @@ pub async fn select(
 fn applying(
     context: &Context,
     (policies, bindings): (&ResourceKey, &ResourceKey),
-    concerns: &Concerns,
+    prefilter: &Prefilter,
     request: &Request<'_>,
     object: &Value,
     old: &Value,
 ) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
-    let policies = lookup::few(&context.storage, policies);
-    if !concerns.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
+    let policies = lookup::all_decoded(&context.storage, policies);
+    if !prefilter.may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request) {
         return Vec::new();
     }
-    let (bindings, matcher) = (lookup::few(&context.storage, bindings), Matcher::new(context, request));
+    let (bindings, matcher) = (lookup::all_decoded(&context.storage, bindings), Matcher::new(context, request));
     let mut bound = Vec::new();
     for policy in policies.iter() {
         let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };

@@ -1,6 +1,7 @@
-//! Tells in a ValidatingAdmissionPolicy's status how its expressions fare with the kinds that they are about.
+//! Type-checks the expressions of each ValidatingAdmissionPolicy against the kinds it matches, and writes the result to its
+//! status.
 //!
-//! Every server does this; what they find is the same, and once it is written nobody writes it again.
+//! Every server runs this. All compute the same result, and a status that is up to date is not written again.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ pub async fn run(storage: Storage, cancel: CancellationToken) {
             unfinished = false;
             let policies: Vec<Value> = cache.snapshot().values().map(|object| object.encoded.value()).collect();
             for policy in policies.iter().filter(|policy| is_due(policy)) {
-                if let Err(status) = tell(&storage, resource, policy).await {
-                    tracing::debug!(policy = meta::name(policy), %status, "the status of a policy waits");
+                if let Err(status) = update_status(&storage, resource, policy).await {
+                    tracing::debug!(policy = meta::name(policy), %status, "cannot update the status of a policy");
                     unfinished |= status.code != 404;
                 }
             }
@@ -49,7 +50,7 @@ fn is_due(policy: &Value) -> bool {
     policy["status"]["observedGeneration"].as_i64().unwrap_or_default() < meta::generation(policy)
 }
 
-async fn tell(storage: &Storage, resource: &'static Resource, policy: &Value) -> Result<(), Status> {
+async fn update_status(storage: &Storage, resource: &'static Resource, policy: &Value) -> Result<(), Status> {
     let table = storage.caches.custom.table();
     let served = registry::with_custom(&table.resources);
     let change = |mut current: Value| {

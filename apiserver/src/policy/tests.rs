@@ -1,4 +1,4 @@
-//! Policies as clients meet them, over a store in memory.
+//! Tests of admission policies through the API, with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicy.
+//! The `ValidatingAdmissionPolicy` plugin: evaluates matching policies and applies their bindings' validation actions.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -19,7 +19,7 @@ use super::{
 use crate::{
     admission::{Context, Plugin, Request},
     metrics::admission::observe_policy,
-    webhook::{Concerns, authorizer::Rights, conditions, in_version, matching, namespace_of},
+    webhook::{Prefilter, authorizer::CelAuthorizer, conditions, in_version, matching, namespace_of},
 };
 
 /// Annotation of the audit event with what failed.
@@ -27,7 +27,7 @@ const AUDIT: &str = "validation.policy.admission.k8s.io/validation_failure";
 
 /// Policies that may refuse an object.
 #[derive(Default)]
-pub struct ValidatingAdmissionPolicy(Concerns);
+pub struct ValidatingAdmissionPolicy(Prefilter);
 
 /// A validation that does not hold.
 #[derive(Debug, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl Plugin for ValidatingAdmissionPolicy {
 
     async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
-        let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), Rights::of(context));
+        let (mut allowed, mut annotations, rights) = (Ok(()), Annotations::default(), CelAuthorizer::of(context));
         // The first refusal is told, warnings and annotations are those of all.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();
@@ -176,7 +176,7 @@ async fn ask(
     context: &Context,
     request: &Request<'_>,
     bound: &Bound,
-    rights: &Arc<Rights>,
+    rights: &Arc<CelAuthorizer>,
     (object, old): (&Value, &Value),
     annotations: &mut Annotations,
 ) -> Result<(), Status> {

@@ -1,4 +1,4 @@
-//! What a connection asks for, as an object of the kind that its subresource names: admission sees it, and may change it.
+//! Builds the options object of a connection request, such as `PodExecOptions`, which admission can inspect and mutate.
 
 use kontiki_api::status::Status;
 use percent_encoding::percent_decode_str;

@@ -1,4 +1,4 @@
-//! The one way of every request: whoever speaks may do it and it is their turn, then what the path names answers.
+//! The path of every request: impersonation, flow control and authorization, then routing to the handler for its URL.
 
 use futures::FutureExt;
 use http::Response;
@@ -19,7 +19,7 @@ use crate::{
     auth::{impersonation::Impersonation, token_request},
     authorization::reviews,
     flowcontrol,
-    handlers::{body, component_status, delete, encode, paths, read, scale, subresource, watch, write},
+    handlers::{binding, body, component_status, delete, encode, paths, read, scale, watch, write},
     limits, negotiate, pretty, proxy,
     response::{self, Body},
 };
@@ -30,7 +30,7 @@ const PRIORITY_LEVEL_UID: &str = "x-kubernetes-pf-prioritylevel-uid";
 
 /// Records a failure in the audit event and encodes it in the media type that the client accepts.
 fn error_response(call: &Call, status: &Status) -> Response<Body> {
-    call.told(status);
+    call.record_status(status);
     encode::status(status, &negotiate::accept_status(&call.headers))
 }
 
@@ -242,7 +242,7 @@ impl ApiServer {
         }
         match (part.name, info.verb.as_str()) {
             ("scale", _) => scale::answer(self, call, resource).await,
-            ("binding", _) => subresource::bind(self, call, resource).await,
+            ("binding", _) => binding::bind(self, call, resource).await,
             ("eviction", _) if resource.key == PODS => crate::eviction::evict(self, call, resource).await,
             ("token", _) if resource.key == SERVICE_ACCOUNTS => {
                 let mut request = body::decode_part(call, resource, part)?;
@@ -304,7 +304,7 @@ impl ApiServer {
     async fn review(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
         let key = &resource.key;
         if key.kind == "Binding" {
-            return subresource::bind(self, call, resource).await;
+            return binding::bind(self, call, resource).await;
         }
         let accepted = negotiate::accept_without_tables(&call.headers)?;
         let mut review = body::decode_new(call, resource)?;

@@ -1,4 +1,4 @@
-//! Valid input with damage: bits flipped, pieces cut out, put in from elsewhere or made up, the end lost.
+//! Corrupts valid input for fuzz tests: flips bits, removes chunks, inserts copied or random ones, and truncates.
 
 use proptest::{collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner};
 

@@ -1,4 +1,4 @@
-//! A server that extends the API server: TLS on loopback, with an authority of its own.
+//! A test server for webhooks and aggregated APIs: TLS on loopback, with its own CA.
 #![allow(clippy::unwrap_used)]
 
 use std::{convert::Infallible, sync::Arc};

@@ -1,4 +1,4 @@
-//! A store in memory with the faults of a real one: answers that are lost or do not come, and others who are faster.
+//! An in-memory store with injectable faults: lost responses, requests that hang, and concurrent writers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

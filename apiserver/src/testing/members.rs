@@ -1,6 +1,6 @@
-//! Three members of a real store in one process, each with an API server, on a network that can be cut.
+//! Three real store members in one process, each with an API server, on a network that can be partitioned.
 //!
-//! The members talk by streams in memory, and their logs lie in memory too; everything else is what a server runs.
+//! The members communicate over in-memory streams and keep their logs in memory. Everything else is production code.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! An API server over a store in memory, for the tests of this crate.
+//! Test helpers: an API server with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 pub mod damage;

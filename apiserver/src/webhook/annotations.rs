@@ -1,4 +1,4 @@
-//! What the audit log says of a webhook's answer: whether it changed the object and how, or that it was left out.
+//! Audit annotations for webhook calls: whether the webhook mutated the object and with which patch, or that it failed open.
 
 use serde_json::json;
 

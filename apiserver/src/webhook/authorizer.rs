@@ -1,8 +1,8 @@
-//! `authorizer` in expressions: what users may do.
+//! The `authorizer` variable of CEL expressions.
 //!
-//! Expressions are evaluated without waiting, and a webhook may have a say in what users may do. So a question that only it can answer
-//! ends an evaluation; the webhook is asked, and the expressions are evaluated once more with its answer. They are pure: a second time
-//! they come to the same question, and on from there.
+//! Expressions are evaluated synchronously, but a decision may need an authorization webhook. Such a check aborts the evaluation;
+//! the webhook is called, and the expressions are evaluated again with its decision. They are pure, so the next evaluation
+//! reaches the same check and continues from there.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
 
 /// What expressions about one request know of rights.
 #[derive(Default)]
-pub struct Rights {
+pub struct CelAuthorizer {
     authorizer: Arc<Authorizer>,
     /// Who else is asked, where a webhook is.
     others: Option<Arc<Steps>>,
@@ -38,7 +38,7 @@ struct Answers {
 /// Whether a user may do something.
 type Question = (UserInfo, Attributes);
 
-impl Rights {
+impl CelAuthorizer {
     /// Nothing is known yet but what roles say.
     #[must_use]
     pub fn of(context: &Context) -> Arc<Self> {
@@ -67,7 +67,7 @@ impl Rights {
         }
         // One after the other: what comes of an answer may be that nobody wants to know the next.
         answers.open.get_or_insert(question);
-        Err(EvalError::new("the authorization webhook has not answered yet"))
+        Err(EvalError::new("the authorization webhook has not responded yet"))
     }
 }
 
@@ -82,7 +82,7 @@ enum Step {
 /// `authorizer` and what its functions return.
 #[derive(Clone)]
 pub struct Check {
-    rights: Arc<Rights>,
+    rights: Arc<CelAuthorizer>,
     user: UserInfo,
     step: Step,
     path: String,
@@ -104,7 +104,7 @@ impl std::fmt::Debug for Check {
 impl Check {
     /// `authorizer`, for a user.
     #[must_use]
-    pub fn new(rights: &Arc<Rights>, user: &UserInfo) -> Self {
+    pub fn new(rights: &Arc<CelAuthorizer>, user: &UserInfo) -> Self {
         let empty = String::new;
         Self {
             rights: Arc::clone(rights),

@@ -1,7 +1,7 @@
-//! Expressions about a request: match conditions of webhooks, and everything in policies.
+//! CEL expressions about a request: the match conditions of webhooks and all expressions of policies.
 //!
-//! In: a request, its objects, the namespace. Out: the variables `object`, `oldObject`, `request`, `namespaceObject`,
-//! `authorizer`. Compiled expressions are kept, each once, up to a bound.
+//! Builds the variables `object`, `oldObject`, `request`, `namespaceObject` and `authorizer` from a request, its objects and its
+//! namespace. Compiled expressions are kept in a bounded cache.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{
-    authorizer::{Check, Rights},
+    authorizer::{CelAuthorizer, Check},
     review,
 };
 use crate::admission::Request;
@@ -61,7 +61,7 @@ pub fn dynamic(json: &Value) -> CelValue {
 /// The variables of a request.
 #[must_use]
 pub fn variables(
-    rights: &Arc<Rights>,
+    rights: &Arc<CelAuthorizer>,
     request: &Request<'_>,
     matched: &Resource,
     object: &Value,

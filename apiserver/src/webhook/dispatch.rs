@@ -1,4 +1,4 @@
-//! Asks the webhooks: the mutating ones one after another, the validating ones at once.
+//! Calls admission webhooks: mutating webhooks in sequence, validating webhooks concurrently.
 
 use std::{
     sync::Arc,
@@ -18,9 +18,9 @@ use kontiki_api::{
 use serde_json::Value;
 
 use super::{
-    Concerns,
+    Prefilter,
     annotations::Place,
-    authorizer::Rights,
+    authorizer::CelAuthorizer,
     conditions,
     matching::{self, Matcher, namespace_of},
     review,
@@ -41,7 +41,7 @@ impl MutatingAdmissionWebhook {
     /// `credentials` authenticate the server to the webhooks.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
-        Self(State { concerns: Concerns::default(), credentials })
+        Self(State { prefilter: Prefilter::default(), credentials })
     }
 }
 
@@ -52,7 +52,7 @@ impl ValidatingAdmissionWebhook {
     /// `credentials` authenticate the server to the webhooks.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
-        Self(State { concerns: Concerns::default(), credentials })
+        Self(State { prefilter: Prefilter::default(), credentials })
     }
 }
 
@@ -124,7 +124,7 @@ pub async fn from_version(context: &Context, own: &'static Resource, shown: &Res
 
 /// What a webhook plugin keeps between requests.
 struct State {
-    concerns: Concerns,
+    prefilter: Prefilter,
     credentials: Credentials,
 }
 
@@ -136,7 +136,7 @@ struct Dispatch<'a> {
     matcher: Matcher<'a>,
     /// In the order of their configurations' names.
     webhooks: Vec<Webhook>,
-    rights: Arc<Rights>,
+    rights: Arc<CelAuthorizer>,
 }
 
 /// How a call ended.
@@ -150,9 +150,9 @@ enum Failure {
 impl<'a> Dispatch<'a> {
     /// With the webhooks of a kind of configurations; `None` where the rules of none match.
     fn new(context: &'a Context, request: &'a Request<'a>, key: &ResourceKey, state: &'a State) -> Option<Self> {
-        let configurations = lookup::few(&context.storage, key);
-        let State { concerns, credentials } = state;
-        if !concerns.may_match(
+        let configurations = lookup::all_decoded(&context.storage, key);
+        let State { prefilter, credentials } = state;
+        if !prefilter.may_match(
             &configurations,
             |configuration| hooks(configuration).map(|hook| &hook["rules"]).collect(),
             request,
@@ -168,7 +168,14 @@ impl<'a> Dispatch<'a> {
             Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
         });
         let webhooks: Vec<_> = webhooks.collect();
-        (!webhooks.is_empty()).then(|| Self { context, request, credentials, matcher, webhooks, rights: Rights::of(context) })
+        (!webhooks.is_empty()).then(|| Self {
+            context,
+            request,
+            credentials,
+            matcher,
+            webhooks,
+            rights: CelAuthorizer::of(context),
+        })
     }
 
     /// Whether selectors and conditions of a webhook let it see the request.
@@ -230,7 +237,7 @@ impl<'a> Dispatch<'a> {
                 let error = format!("failed calling webhook {:?}: {error}", webhook.name());
                 let configuration = webhook.configuration();
                 if webhook.ignores_failures() {
-                    tracing::warn!(configuration, error, "a webhook is left out, as its policy says");
+                    tracing::warn!(configuration, error, "webhook call failed; ignoring it because failurePolicy is Ignore");
                     place.failed_open(self.request, webhook.name());
                     return self.still_in_time();
                 }

@@ -1,4 +1,4 @@
-//! Which rules and selectors match a request; webhooks and policies share it.
+//! Matches a request against rules and selectors. Shared by webhooks and policies.
 
 use std::sync::Arc;
 

@@ -1,19 +1,19 @@
-//! Admission webhooks: servers of others that are asked before an object is stored.
+//! Admission webhooks: external servers that are called before an object is stored.
 //!
-//! In: the configurations as the cache has them, a request. Out: the object as the webhooks changed it, or a refusal in
-//! kube-apiserver's words. `matching` says who is asked and `review` what; `dispatch` calls.
+//! Takes a request and the cached webhook configurations. Returns the object as mutated by the webhooks, or a rejection with
+//! kube-apiserver's message. `matching` selects the webhooks, `review` builds the request and `dispatch` sends it.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>
 
 mod annotations;
 pub mod authorizer;
-mod concerns;
 pub mod conditions;
 mod dispatch;
 pub mod matching;
+mod prefilter;
 mod review;
 #[cfg(test)]
 mod tests;
 
-pub use concerns::Concerns;
 pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, keep_kind};
 pub use matching::namespace_of;
+pub use prefilter::Prefilter;

@@ -1,4 +1,4 @@
-//! `AdmissionReview`: what a webhook is asked, and what its answer means.
+//! `AdmissionReview`: builds the request to a webhook, and validates and interprets its response.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::{registry::Resource, status::Status};

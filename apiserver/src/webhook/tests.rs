@@ -1,4 +1,4 @@
-//! Webhooks that are servers: TLS on loopback, asked by a server over a store in memory.
+//! Tests with real webhook servers (TLS on loopback), called by an API server with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{

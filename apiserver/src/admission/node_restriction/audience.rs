@@ -1,5 +1,5 @@
-//! Whom the tokens are for that a node asks for: those that the pod's volumes name, and those that somebody has allowed the node by the
-//! verb `request-serviceaccounts-token-audience`.
+//! Restricts the audiences of the tokens that a node requests to those that the pod's volumes refer to, and those for which the
+//! node is authorized with the verb `request-serviceaccounts-token-audience`.
 
 use kontiki_api::{
     object::{Pointer, meta, text},

@@ -1,4 +1,4 @@
-//! `NodeRestriction`: a node writes only what is its own: its Node, its Lease, its pods' statuses, tokens of its pods.
+//! `NodeRestriction`: limits a node's writes to its own objects, such as its Node, its Lease, and its pods' status and tokens.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>
 
 mod audience;

@@ -1,5 +1,5 @@
-//! What a node may write of its own Node object: not its taints, not its owners, and of Kubernetes' labels only those
-//! that kubelets set.
+//! Restricts a node's writes to its own Node: it may not change taints or owner references, and of the labels reserved for
+//! Kubernetes it may set only the kubelet's.
 
 use std::collections::BTreeSet;
 

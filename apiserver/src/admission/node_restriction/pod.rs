@@ -1,4 +1,4 @@
-//! What a node may do with pods: report on its own, delete and evict its own, and show its static ones as mirrors.
+//! Restricts a node's writes to pods: it may update the status of its own pods, delete and evict them, and create mirror pods.
 
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! What a node may write.
+//! Tests of the writes that `NodeRestriction` allows and rejects.
 #![allow(clippy::unwrap_used)]
 use kontiki_api::registry;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `EventRateLimit`: how many Events are written in a second, by all, in a namespace, by a user or about an object.
+//! `EventRateLimit`: limits Event writes per second for the server, per namespace, per user, or per source and object.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,4 @@
-//! `DenyServiceExternalIPs`: nobody draws the traffic of other addresses to a Service.
+//! `DenyServiceExternalIPs`: rejects new `externalIPs`, with which a Service could intercept traffic to other addresses.
 
 use async_trait::async_trait;
 use kontiki_api::{resources::SERVICES, status::Status};

@@ -1,4 +1,4 @@
-//! Plugins that Kubernetes has and leaves out unless `--enable-admission-plugins` names them.
+//! Kubernetes admission plugins that are disabled unless `--enable-admission-plugins` names them.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#what-does-each-admission-controller-do>
 
 mod event_rate;

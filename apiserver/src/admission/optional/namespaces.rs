@@ -1,4 +1,4 @@
-//! `NamespaceExists` and `NamespaceAutoProvision`: what happens to objects of a namespace that is not there.
+//! `NamespaceExists` and `NamespaceAutoProvision`: reject writes to a namespace that does not exist, or create the namespace.
 
 use async_trait::async_trait;
 use kontiki_api::{

@@ -1,4 +1,4 @@
-//! `PodNodeSelector`: a namespace says on which nodes its pods run.
+//! `PodNodeSelector`: applies a namespace's node selector to its pods.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `OwnerReferencesPermissionEnforcement`: who names an owner may delete the object, and who holds an owner up may finalize it.
+//! `OwnerReferencesPermissionEnforcement`: changing an object's owner references requires permission to delete the object, and
+//! setting `blockOwnerDeletion` requires permission to update the owner's finalizers.
 
 use async_trait::async_trait;
 use kontiki_api::{object::meta, registry::Resource, resources::PODS, status::Status};

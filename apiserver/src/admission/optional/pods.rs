@@ -1,4 +1,4 @@
-//! What a cluster may want of every pod.
+//! Optional plugins for pods: `AlwaysPullImages`, `ExtendedResourceToleration` and `LimitPodHardAntiAffinityTopology`.
 
 use async_trait::async_trait;
 use kontiki_api::{field::FieldError, kinds::pod, status::Status};

@@ -1,4 +1,4 @@
-//! Each plugin refuses or completes what its documentation says, once it is wanted.
+//! Tests that each optional plugin, once enabled, rejects or mutates what its Kubernetes documentation describes.
 #![allow(clippy::unwrap_used)]
 
 use http::{Method, StatusCode};

@@ -1,4 +1,4 @@
-//! `PodTolerationRestriction`: a namespace says which taints its pods bear, and which they may.
+//! `PodTolerationRestriction`: applies a namespace's default tolerations to its pods and enforces its toleration allowlist.
 
 use async_trait::async_trait;
 use kontiki_api::{kinds::pod::resources::qos_class, object::meta, resources::NAMESPACES, status::Status};

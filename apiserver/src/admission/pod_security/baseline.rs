@@ -1,4 +1,4 @@
-//! The checks of the level `baseline`: nothing that is known to reach the node.
+//! Checks of the `baseline` level, which prevents known privilege escalations to the node.
 //! <https://kubernetes.io/docs/concepts/security/pod-security-standards/#baseline>
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What a whole cluster says about pods: a `PodSecurityConfiguration`.
+//! `PodSecurityConfiguration`: the cluster-wide default levels and exemptions.
 
 use kontiki_api::names;
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! How often pods were judged, and how.
+//! Metrics of Pod Security evaluations and exemptions.
 
 use std::sync::LazyLock;
 
@@ -40,8 +40,12 @@ pub fn register(registry: &mut Registry) {
         let policy = LevelVersion { level: Level::Privileged, minor: None };
         EVALUATIONS.get_or_create(&evaluation(request, "enforce", policy, true)).inc_by(0);
     }
-    registry.register("pod_security_evaluations", "Pods and templates that were judged", EVALUATIONS.clone());
-    registry.register("pod_security_exemptions", "Pods and templates that nobody looked at", EXEMPTIONS.clone());
+    registry.register(
+        "pod_security_evaluations",
+        "Number of Pod Security evaluations of pods and pod templates",
+        EVALUATIONS.clone(),
+    );
+    registry.register("pod_security_exemptions", "Number of pods and pod templates exempt from Pod Security", EXEMPTIONS.clone());
 }
 
 fn labels(request: &Request<'_>) -> RequestLabels {

@@ -1,8 +1,8 @@
-//! `PodSecurity`: what pods of a namespace may ask of their node, by the namespace's labels, or by what the cluster says where it
-//! has none.
+//! `PodSecurity`: checks pods against the levels in their namespace's labels, or the cluster's defaults if it has none.
 //!
-//! A pod that breaks the enforced level is refused; what breaks the audited or warned level is noted; of workloads only
-//! notes are made. <https://kubernetes.io/docs/concepts/security/pod-security-admission/>
+//! A pod that violates the `enforce` level is rejected. Violating the `audit` or `warn` level adds an audit annotation or a
+//! warning. Workloads with a pod template get only annotations and warnings.
+//! <https://kubernetes.io/docs/concepts/security/pod-security-admission/>
 
 mod baseline;
 mod configuration;

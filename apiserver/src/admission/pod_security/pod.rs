@@ -1,4 +1,4 @@
-//! A pod as the checks see it, and what they say.
+//! The view of a pod that the checks use, and helpers that format their findings.
 
 use std::collections::BTreeSet;
 

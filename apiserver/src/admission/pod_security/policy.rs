@@ -1,4 +1,4 @@
-//! Levels and versions, and which checks they have.
+//! Pod Security levels and versions, and the checks that apply to each.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The checks of the level `restricted`: hardened pods.
+//! Checks of the `restricted` level, which requires hardened pods.
 //! <https://kubernetes.io/docs/concepts/security/pod-security-standards/#restricted>
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Pods against levels.
+//! Tests that evaluate pods against the Pod Security levels.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;

@@ -1,5 +1,5 @@
-//! Charges that wait for the quotas of one namespace. They are decided on together, so that hundreds of objects that come at the
-//! same time cost a few writes of each quota, not hundreds.
+//! The queue of charges against the quotas of one namespace. Charges are evaluated in batches, so hundreds of concurrent writes
+//! cost a few updates of each quota instead of hundreds.
 
 use std::sync::Arc;
 
@@ -45,19 +45,19 @@ pub enum Refusal {
     Unknown(Box<Status>),
 }
 
-type Told = oneshot::Sender<Result<(), Refusal>>;
+type Reply = oneshot::Sender<Result<(), Refusal>>;
 
 /// Who waits for the quotas of a namespace.
 #[derive(Default)]
-pub struct Line {
-    waiting: Mutex<Vec<(Charge, Told)>>,
+pub struct ChargeQueue {
+    waiting: Mutex<Vec<(Charge, Reply)>>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Line {
+impl ChargeQueue {
     /// Charges an object, with all that waits by then. Whoever has the turn lets a task decide, which goes on where a client does
     /// not: what was charged would be charged again for the others.
-    pub async fn pass(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
+    pub async fn submit(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
         let (told, mut answer) = oneshot::channel();
         self.waiting.lock().push((charge, told));
         let turn = Arc::clone(&self.turn).lock_owned().await;
@@ -73,12 +73,12 @@ impl Line {
             let _ = decided.await;
             verdict = answer.try_recv();
         }
-        let unknown = |_| Refusal::Unknown(Box::new(Status::internal_error("the quotas of the namespace were not decided on")));
+        let unknown = |_| Refusal::Unknown(Box::new(Status::internal_error("resource quota evaluation did not complete")));
         verdict.map_err(unknown)?
     }
 }
 
-async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Told)>) {
+async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Reply)>) {
     // Whoever has gone meanwhile stores nothing.
     let (charges, callers): (Vec<_>, Vec<_>) = waiting.into_iter().filter(|(_, told)| !told.is_closed()).unzip();
     let verdicts = settle(storage, namespace, &charges).await;
@@ -224,7 +224,7 @@ async fn give_back(storage: &Storage, namespace: &str, name: &str, excess: &List
         Ok(Outcome::Store(quota, Guard::default()))
     };
     if let Err(status) = storage.change(resource, namespace, name, less).await {
-        tracing::debug!(name, %status, "a charge stays until the quota is counted again");
+        tracing::debug!(name, %status, "cannot roll back a quota charge; it remains until the next recount");
     }
 }
 
@@ -288,9 +288,9 @@ mod tests {
     #[tokio::test]
     async fn whose_client_goes_away_decides_for_the_others_all_the_same() {
         let handle = with_quotas("9").await;
-        let (storage, line) = (&handle.server().storage, Line::default());
+        let (storage, line) = (&handle.server().storage, ChargeQueue::default());
         let turn = Arc::clone(&line.turn).lock_owned().await;
-        let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.pass(storage, "default", charge(false))));
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
         drop(turn);
         assert!(futures::poll!(&mut first).is_pending(), "it decides for both");

@@ -1,4 +1,4 @@
-//! Which secrets a pod may use, where its account's annotation limits it to those that the account lists.
+//! Limits a pod to the Secrets that its ServiceAccount lists, if that has the `enforce-mountable-secrets` annotation.
 
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;

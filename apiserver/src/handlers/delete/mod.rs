@@ -1,4 +1,4 @@
-//! delete and deletecollection.
+//! The `delete` and `deletecollection` handlers.
 //!
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>
 
@@ -31,7 +31,7 @@ pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;
     let (namespace, name) = (call.info.namespace_of(resource), call.info.name.as_str());
-    let request = asked(call, resource, namespace, name, &options)?;
+    let request = admission_request(call, resource, namespace, name, &options)?;
     let written = run(server, Some(&request), resource, namespace, name, &options).await?;
     match written {
         Deleted::Gone(encoded) if resource.shows_deleted() => {
@@ -41,7 +41,7 @@ pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -
             let object = encoded.value();
             let key = &resource.key;
             let status = Status::success(key.group, key.plural, meta::name(&object), meta::uid(&object));
-            call.told(&status);
+            call.record_status(&status);
             let mut status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
             // Kubernetes says it in the answer's head alone.
             status.as_object_mut().and_then(|members| members.remove("code"));
@@ -61,7 +61,7 @@ enum Deleted {
 }
 
 /// A deletion as admission sees it.
-fn asked<'a>(
+fn admission_request<'a>(
     call: &'a Call,
     resource: &'static Resource,
     namespace: &'a str,
@@ -86,7 +86,7 @@ pub async fn admitted(
     options: &Value,
     dry_run: bool,
 ) -> Result<(), Status> {
-    let options = Options::told(options, dry_run)?;
+    let options = Options::from_value(options, dry_run)?;
     run(server, None, resource, namespace, name, &options).await.map(drop)
 }
 
@@ -191,7 +191,7 @@ pub async fn collection(server: &ApiServer, call: &Call, resource: &'static Reso
         page.objects.iter().map(|object| (object.namespace().to_owned(), object.name().to_owned())).collect();
     let options = &options;
     let deletions = futures::stream::iter(names).map(async |(namespace, name)| {
-        let mut request = asked(call, resource, &namespace, &name, options)?;
+        let mut request = admission_request(call, resource, &namespace, &name, options)?;
         request.is_one_of_many = true;
         match run(server, Some(&request), resource, &namespace, &name, options).await {
             Err(status) if status.code != 404 => Err(status),

@@ -1,4 +1,4 @@
-//! What a deletion asks for: in the body, or in the query where there is no body.
+//! Parses `DeleteOptions` from the request body, or from the query if there is no body.
 
 use kontiki_api::{
     decode,
@@ -57,7 +57,7 @@ impl Options {
     }
 
     /// What somebody has asked for in another way than by a deletion.
-    pub(super) fn told(sent: &Value, dry_run: bool) -> Result<Self, Status> {
+    pub(super) fn from_value(sent: &Value, dry_run: bool) -> Result<Self, Status> {
         let options = Self::of_object(sent).map_err(|errors| refuse(&errors))?;
         Ok(Self { dry_run: options.dry_run || dry_run, ..options })
     }

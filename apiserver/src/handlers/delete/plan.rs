@@ -1,4 +1,4 @@
-//! What becomes of an object whose deletion is asked for. Pure.
+//! Decides whether a delete removes the object or marks it for deletion, from its finalizers and grace period. Pure.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{

@@ -1,4 +1,4 @@
-//! Server-side apply and the owners of fields.
+//! Tests of server-side apply and field managers.
 
 use bytes::Bytes;
 use http_body_util::Full;

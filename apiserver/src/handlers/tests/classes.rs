@@ -1,4 +1,4 @@
-//! What names no class gets the default one.
+//! Tests that claims and Ingresses without a class get the default class.
 
 use super::*;
 

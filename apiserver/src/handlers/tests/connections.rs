@@ -1,4 +1,4 @@
-//! Ways into pods.
+//! Tests of the authorization of connections to pods, such as `exec`.
 use super::*;
 use crate::auth::UserInfo;
 

@@ -1,4 +1,4 @@
-//! Deletions: on what condition, what is answered, and what stays until its finalizers are gone.
+//! Tests of deletion: preconditions, responses and finalizers.
 
 use super::*;
 

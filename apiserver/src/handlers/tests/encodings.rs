@@ -1,4 +1,4 @@
-//! Encodings and forms of answers.
+//! Tests of the media types and representations of responses.
 
 use kontiki_api::protobuf;
 

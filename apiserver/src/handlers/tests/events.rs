@@ -1,4 +1,4 @@
-//! Events, which end by themselves.
+//! Tests of the expiry of Events.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who somebody is, whose a token is, and where others find the keys of tokens.
+//! Tests of SelfSubjectReview, TokenReview and the discovery of token signing keys.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 

@@ -1,4 +1,4 @@
-//! What scrapers read.
+//! Tests of the metrics endpoints.
 use super::*;
 
 async fn page(handle: &Handle, path: &str) -> String {

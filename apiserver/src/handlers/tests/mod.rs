@@ -1,4 +1,4 @@
-//! What clients see, through the whole path, over a store in memory.
+//! Tests of the handlers through the full request path, with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
 mod apply;
@@ -8,11 +8,11 @@ mod deletions;
 mod encodings;
 mod events;
 mod identity;
-mod lost_answers;
+mod lost_responses;
 mod metrics;
 mod reads;
 mod services;
-mod starting;
+mod startup;
 mod watches;
 mod writes;
 

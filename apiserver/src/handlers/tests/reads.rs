@@ -1,4 +1,4 @@
-//! Lists and gets: versions, pages, waits.
+//! Tests of `get` and `list`: resource versions, pagination and waiting for a future version.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Services on their way in: the addresses and ports that they get, and what they are told of those that they do not.
+//! Tests of cluster IP and node port allocation for Services, and of the errors when it fails.
 
 use super::*;
 use crate::{addresses::ServiceNetworks, service::Options};

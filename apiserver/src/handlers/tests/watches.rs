@@ -1,4 +1,4 @@
-//! Watches: what comes, in which form, and how they end.
+//! Tests of watches: their events, encodings and termination.
 
 use std::{pin::pin, sync::Arc};
 

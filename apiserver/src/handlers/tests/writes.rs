@@ -1,4 +1,4 @@
-//! Creates, updates and deletions: names, versions, dry runs.
+//! Tests of creates, updates and deletes: names, resource versions and dry runs.
 
 use std::sync::Arc;
 

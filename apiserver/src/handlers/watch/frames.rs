@@ -1,4 +1,4 @@
-//! Events in the form and encoding that a watcher asked for, written one behind the other: what has happened together leaves as one piece.
+//! Encodes watch events in the requested representation and media type. Events that occur together are sent in one chunk.
 
 use bytes::Bytes;
 use http::HeaderValue;

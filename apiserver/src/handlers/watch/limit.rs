@@ -1,4 +1,4 @@
-//! How many watches a user, and all users, may have open at once.
+//! Limits the number of open watches, per user and in total.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -1,7 +1,9 @@
-//! watch: the state a client lacks, then every change, then bookmarks; never a gap, never twice.
+//! The `watch` handler: sends the initial state that the client lacks, then every change and bookmarks, without gaps or
+//! duplicates.
 //!
-//! A watcher hears from the cache's index what concerns it. What has left the cache's window, because the watch begins
-//! long ago or the client is slow, comes from the store's history; once it has caught up, from the cache again.
+//! A watcher receives the events that match it from the cache's index. If the watch starts at an old version or the client is
+//! slow, events that have left the cache's window are read from the store's history until the watcher has caught up with the
+//! cache.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>
 
 mod frames;
@@ -300,7 +302,7 @@ impl Watch {
             ..pb::WatchCreateRequest::default()
         };
         let Ok(mut events) = self.storage.kv.watch(request).await else {
-            return self.end_with(&Status::service_unavailable("the store does not answer")).await;
+            return self.end_with(&Status::service_unavailable("the store is unavailable")).await;
         };
         loop {
             let response = tokio::select! {

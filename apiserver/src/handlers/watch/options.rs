@@ -1,4 +1,4 @@
-//! What a watch asks for: where it begins, what it selects, how long it lasts.
+//! Parses the options of a watch: starting version, selectors and timeout.
 
 use std::time::Duration;
 

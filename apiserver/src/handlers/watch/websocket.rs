@@ -1,4 +1,4 @@
-//! Watches over WebSocket: an event a message, text for JSON, binary for protobuf.
+//! Watches over WebSocket: one event per message, text messages for JSON and binary messages for protobuf.
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -56,7 +56,7 @@ impl Socket {
         call.go_on(async move {
             match upgrade.await {
                 Ok(connection) => send(response::socket::open(TokioIo::new(connection)).await, frames, encoding).await,
-                Err(error) => tracing::debug!(%error, "a WebSocket did not come about"),
+                Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),
             }
         });
         let mut answer = Response::new(response::full(Bytes::new()));

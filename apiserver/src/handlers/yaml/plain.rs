@@ -1,5 +1,5 @@
-//! Words without quotes as YAML 1.1 has them, which Kubernetes reads: to the parser here, which reads YAML 1.2, `yes` and `0644` are
-//! texts. Pure.
+//! Resolves plain (unquoted) scalars as YAML 1.1, as Kubernetes does. The parser implements YAML 1.2, in which `yes` and `0644`
+//! are strings. Pure.
 
 use base64::{
     Engine, alphabet,

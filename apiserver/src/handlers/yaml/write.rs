@@ -1,5 +1,5 @@
-//! Answers in YAML. Texts that a reader of YAML 1.1 would take for something else stand in quotes: that is how Go, Python and this server
-//! itself read, and what was answered is often sent back. Pure.
+//! Encodes responses as YAML. Strings that a YAML 1.1 parser would resolve to another type are quoted, because Go, Python and
+//! this server parse YAML 1.1, and clients often send a response back. Pure.
 
 use std::fmt::Write;
 

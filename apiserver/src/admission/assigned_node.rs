@@ -1,4 +1,4 @@
-//! What a pod's node has to do with the pod: `PodTopologyLabels`, `NodeDeclaredFeatureValidator`, `PodResizeValidator`.
+//! Plugins that depend on a pod's assigned node: `PodTopologyLabels`, `NodeDeclaredFeatureValidator` and `PodResizeValidator`.
 
 use async_trait::async_trait;
 use kontiki_api::{

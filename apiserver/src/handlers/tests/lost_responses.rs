@@ -1,4 +1,4 @@
-//! Writes of which the store does not say what became of them.
+//! Tests of writes whose outcome is unknown because the store's response was lost.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -1,4 +1,4 @@
-//! Which kinds of requests some webhooks or policies are about at all. Most writes are of none, and need no look at their rules.
+//! Caches whether any webhook or policy has rules for a resource and operation. Most writes match none and skip rule matching.
 
 use std::sync::{Arc, Weak};
 
@@ -13,7 +13,7 @@ type Kind = [&'static str; 5];
 
 /// What is known of one state of the objects that have the rules.
 #[derive(Default)]
-pub struct Concerns(RwLock<Known>);
+pub struct Prefilter(RwLock<Known>);
 
 #[derive(Default)]
 struct Known {
@@ -22,7 +22,7 @@ struct Known {
     kinds: ahash::HashMap<Kind, bool>,
 }
 
-impl Concerns {
+impl Prefilter {
     /// Whether a request may match the rules of some objects; `rules` has the lists of rules of one of them.
     pub fn may_match(&self, all: &Arc<Vec<Arc<Value>>>, rules: fn(&Value) -> Vec<&Value>, request: &Request<'_>) -> bool {
         if all.is_empty() {
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_request_has_its_own_answer_until_the_rules_change() {
-        let (concerns, user) = (Concerns::default(), UserInfo::apiserver());
+        let (prefilter, user) = (Prefilter::default(), UserInfo::apiserver());
         let asked = |group: &str, plural: &str| {
             let all = Arc::new(vec![Arc::new(json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]))]);
             let (create, update) = (Operation::Create, Operation::Update);
@@ -76,7 +76,7 @@ mod tests {
             let ask = |(key, subresource, operation)| {
                 let mut request = Request::new(&user, registry::of(&key).unwrap(), operation, "default", "a");
                 request.subresource = subresource;
-                concerns.may_match(&all, |rules| vec![rules], &request)
+                prefilter.may_match(&all, |rules| vec![rules], &request)
             };
             assert_eq!(kinds.map(ask), kinds.map(ask), "what is remembered is what was found");
             kinds.map(ask)

@@ -1,4 +1,4 @@
-//! `/`, `/statusz` and `/flagz`: which paths this server has, and what it is.
+//! `/`, `/statusz` and `/flagz`: the server's paths, status and flags.
 
 use http::{HeaderValue, Response, StatusCode, header};
 use kontiki_api::{

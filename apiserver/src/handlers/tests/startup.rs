@@ -1,4 +1,4 @@
-//! A server that has begun to answer and does not know yet what there is.
+//! Tests of a server that receives requests before its watch cache has synced.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -1,4 +1,4 @@
-//! binding: the scheduler's word on which node a pod runs.
+//! `pods/binding` and `bindings`: the scheduler assigns a pod to a node.
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -68,7 +68,7 @@ fn binding_answer(call: &Call) -> Result<Response<Body>, Status> {
     let mut status = Status::success("", "", "", "");
     status.code = 201;
     status.details = None;
-    call.told(&status);
+    call.record_status(&status);
     let status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
     Ok(response::json(StatusCode::CREATED, &status))
 }
