@@ -15,7 +15,7 @@ WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTF
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test setup-vm build up down test unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt
+.PHONY: setup setup-test setup-vm build up down test unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt docs
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
@@ -86,6 +86,10 @@ lint: setup-test
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --quiet --test house
+
+# Regenerates docs/configuration.md from the flag definitions.
+docs: setup
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && KONTIKI_UPDATE_DOCS=1 $(TESTS) --quiet --bin kontiki reference
 
 fmt:
 	cargo fmt --all

@@ -12,7 +12,7 @@ use crate::{registry::Resource, strategy::Column};
 
 mod stored;
 
-pub use stored::{Row, partial_json, partial_pieces, table_pieces};
+pub use stored::{Row, partial_chunks, partial_json, table_chunks};
 
 /// Kind of an object without anything but its metadata.
 pub const PARTIAL: &str = "PartialObjectMetadata";

@@ -56,14 +56,14 @@ impl Call {
 
     /// A request from the API server's own user.
     #[must_use]
-    pub fn of_itself(method: http::Method, path: http::Uri, body: &serde_json::Value) -> Self {
+    pub fn internal(method: http::Method, path: http::Uri, body: &serde_json::Value) -> Self {
         let (head, ()) = Request::new(()).into_parts();
         let call = Self::new(UserInfo::apiserver().into(), RequestInfo::parse(&method, &path), head, None);
         Self { body: Bytes::from(body.to_string()), ..call }
     }
 
     /// Spawns the task that serves an upgraded connection after the response. The audit event completes when the task ends.
-    pub fn go_on(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
         let entry = self.entry.clone();
         tokio::spawn(async move {
             task.await;

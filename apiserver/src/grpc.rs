@@ -20,7 +20,8 @@ use tonic::{Code, Request, Response, Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
-    audit::Notes, auth::UserInfo, handlers, limits::BODY_DEADLINE, request::RequestInfo, response::Body, service::Handle,
+    audit::EarlyAnnotations, auth::UserInfo, handlers, limits::BODY_DEADLINE, request::RequestInfo, response::Body,
+    service::Handle,
 };
 
 /// Most bytes of one answer that is not streamed.
@@ -195,7 +196,7 @@ impl Service {
         if let Some(address) = found.get::<SocketAddr>() {
             asked.extensions_mut().insert(*address);
         }
-        if let Some(notes) = found.get::<Notes>() {
+        if let Some(notes) = found.get::<EarlyAnnotations>() {
             asked.extensions_mut().insert(notes.clone());
         }
         let response = self.handle.call(user, asked).await;

@@ -21,6 +21,7 @@ pub mod encryption;
 #[cfg(test)]
 mod every_kind;
 pub mod eviction;
+mod executor;
 pub mod flowcontrol;
 pub mod grpc;
 pub mod handlers;
@@ -48,7 +49,6 @@ mod tcp;
 mod testing;
 #[cfg(test)]
 mod three_servers;
-mod turns;
 pub mod warnings;
 pub mod webhook;
 

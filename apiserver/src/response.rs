@@ -1,7 +1,7 @@
 //! HTTP responses: JSON, Status and streamed bodies.
 
 mod gzip;
-mod packed;
+mod precompressed;
 pub(crate) mod socket;
 
 use std::{
@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 
 pub use gzip::{Plain, compress};
-pub use packed::Packed;
+pub use precompressed::Precompressed;
 
 /// What a body may fail with while it streams.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;

@@ -13,7 +13,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::connection::{Acceptor, Server};
 use crate::{
-    auth::certificate::Followed,
+    auth::certificate::ReloadingTls,
     component::Component,
     grpc::Grpc,
     handover::PassedConnection,
@@ -39,7 +39,7 @@ pub enum ServeError {
 
 /// Where clients come from.
 #[derive(Clone, Debug)]
-pub struct Entrances {
+pub struct ListenOptions {
     /// The port.
     pub address: SocketAddr,
     /// The socket's file in which connections are handed over that others have accepted.
@@ -51,15 +51,20 @@ pub struct Entrances {
 /// Serves clients until `shutdown`.
 pub fn serve(
     handle: Handle,
-    entrances: Entrances,
-    tls: Arc<Followed>,
+    entrances: ListenOptions,
+    tls: Arc<ReloadingTls>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(accept(handle, entrances, tls, shutdown))
 }
 
-async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdown: CancellationToken) -> Result<(), ServeError> {
-    let Entrances { address, handover, components } = entrances;
+async fn accept(
+    handle: Handle,
+    entrances: ListenOptions,
+    tls: Arc<ReloadingTls>,
+    shutdown: CancellationToken,
+) -> Result<(), ServeError> {
+    let ListenOptions { address, handover, components } = entrances;
     let listener = kontiki_store::socket::listen(address).map_err(|error| ServeError::Listen(address, error))?;
     let handover = match handover {
         Some(path) => Some(listen_on_unix_socket(path).await?),
@@ -108,7 +113,7 @@ async fn accept(handle: Handle, entrances: Entrances, tls: Arc<Followed>, shutdo
 }
 
 /// Serves a component's port. Where that is taken, by a scheduler of somebody's say, the rest goes on without.
-async fn accept_for_component(tls: Arc<Followed>, server: Server, shutdown: CancellationToken) {
+async fn accept_for_component(tls: Arc<ReloadingTls>, server: Server, shutdown: CancellationToken) {
     let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
     let listener = match kontiki_store::socket::listen(address) {
         Ok(listener) => listener,
@@ -131,7 +136,7 @@ async fn accept_for_component(tls: Arc<Followed>, server: Server, shutdown: Canc
 }
 
 /// For the connection that has come.
-fn acceptor(tls: &Followed) -> Acceptor {
+fn acceptor(tls: &ReloadingTls) -> Acceptor {
     let tls = tls.now();
     Acceptor { tls: tls.config, clients: tls.clients }
 }

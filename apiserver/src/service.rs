@@ -33,7 +33,7 @@ use crate::{
     cache,
     documents::Documents,
     encryption::Encryption,
-    flowcontrol::{self, Gate},
+    flowcontrol::{self, Dispatcher},
     handlers::{health::CheckCounts, watch::limit::Watches},
     metrics::{Requests, objects::Objects},
     outbound::loopback::Loopback,
@@ -108,7 +108,7 @@ pub struct ApiServer {
     pub health_checks: CheckCounts,
     /// What is counted of requests.
     pub counters: Requests,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<Dispatcher>,
     /// Cancelled once what a cluster needs from its first moment is there.
     bootstrapped: CancellationToken,
 }
@@ -128,13 +128,13 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
         caches,
         encryption: options.encryption.clone(),
         event_leases: Arc::new(storage::EventLeases::new(options.settings.event_ttl)),
-        cut_off: storage::cut_off::follow(options.kv.leadership(), shutdown.clone()),
+        cut_off: storage::leader_loss::follow(options.kv.leadership(), shutdown.clone()),
         connections: Arc::default(),
         loopback: Loopback::default(),
     };
     let settings = &options.settings;
     tokio::spawn(crate::compaction::run(Arc::clone(&options.kv), settings.compaction_interval, shutdown.clone()));
-    let authorizer = authorization::follow::start(Arc::clone(&storage.caches), settings.authorities.rules(), shutdown.clone());
+    let authorizer = authorization::sync::start(Arc::clone(&storage.caches), settings.authorities.rules(), shutdown.clone());
     let objects = Arc::new(StoredObjects { storage: storage.clone() });
     let keys = Arc::clone(&options.service_account_keys);
     crate::auth::token_secrets::start(storage.clone(), Arc::clone(&keys), shutdown.clone());
@@ -147,7 +147,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     crate::metrics::admission::register(&mut metrics);
     crate::metrics::cel::register(&mut metrics);
     admission::register(&mut metrics);
-    aggregation::follow::count(&mut metrics);
+    aggregation::availability::count(&mut metrics);
     crate::metrics::features::register(&mut metrics);
     crate::metrics::store::register(&mut metrics);
     let counters = Requests::register(&mut metrics);
@@ -155,11 +155,11 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     if let Some(log) = &options.audit {
         log.register(&mut metrics);
     }
-    let gate = Arc::new(Gate::new(settings.requests_max, &mut metrics));
+    let gate = Arc::new(Dispatcher::new(settings.requests_max, &mut metrics));
     flowcontrol::start(Arc::clone(&storage.caches), Arc::clone(&gate), shutdown.clone());
     let kubelets = options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
     let collector = resource_metrics::Collector::start(storage.clone(), kubelets, shutdown.clone());
-    let authorities = authorization::authorities::Steps::start(&settings.authorities, &name, &mut metrics, shutdown.clone());
+    let authorities = authorization::chain::AuthorizerChain::start(&settings.authorities, &name, &mut metrics, shutdown.clone());
     let access = Access::new(authorizer, authorities, storage.clone());
     let server = Arc::new_cyclic(|server: &Weak<ApiServer>| {
         let settings = &options.settings;
@@ -189,7 +189,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     tokio::spawn(crate::custom::controller::run(handle.clone(), handle.server.shutdown.clone()));
     tokio::spawn(crate::policy::status::run(handle.server.storage.clone(), handle.server.shutdown.clone()));
     tokio::spawn(aggregation::register::run(handle.clone(), handle.server.shutdown.clone()));
-    tokio::spawn(aggregation::follow::run(handle.clone(), handle.server.shutdown.clone()));
+    tokio::spawn(aggregation::availability::run(handle.clone(), handle.server.shutdown.clone()));
     handle
 }
 
@@ -198,7 +198,7 @@ impl Handle {
     pub fn call(&self, user: impl Into<Arc<UserInfo>>, request: Request<Bytes>) -> BoxFuture<'_, Response<Body>> {
         let info = RequestInfo::parse(request.method(), request.uri());
         let (mut head, body) = request.into_parts();
-        let notes = head.extensions.remove::<audit::Notes>().unwrap_or_default();
+        let notes = head.extensions.remove::<audit::EarlyAnnotations>().unwrap_or_default();
         let peer = head.extensions.get::<SocketAddr>().map(SocketAddr::ip);
         let call = Call { body, ..Call::new(user.into(), info, head, peer) };
         Box::pin(self.server.handle(call, notes))

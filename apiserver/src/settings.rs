@@ -14,7 +14,7 @@ use crate::{
         token_webhook,
         user::Anonymous,
     },
-    authorization::Authorities,
+    authorization::AuthorizationConfig,
     cors::Origins,
     kubelet, limits,
     storage::root::Root,
@@ -78,7 +78,7 @@ pub struct Settings {
     /// Where the keys of service accounts' tokens are published; below their issuer, where it is empty.
     pub keys_uri: String,
     /// Who decides what users may do.
-    pub authorities: Authorities,
+    pub authorities: AuthorizationConfig,
     /// Types of a node's addresses, in the order in which its kubelet is looked for there.
     pub kubelet_addresses: Vec<String>,
     /// Cancelled before the server ends: it says that it is not ready, and serves those who have not heard of that yet.
@@ -117,7 +117,7 @@ impl Default for Settings {
             token_file: TokenFile::default(),
             token_webhook: None,
             keys_uri: String::new(),
-            authorities: Authorities::default(),
+            authorities: AuthorizationConfig::default(),
             kubelet_addresses: kubelet::ADDRESS_TYPES.map(str::to_owned).to_vec(),
             leaving: CancellationToken::new(),
             flags: BTreeMap::new(),

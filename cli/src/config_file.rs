@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_deploy::shape::Mount;
+use kontiki_deploy::spec::Mount;
 use serde_json::Value;
 
 /// The subcommands whose `--config` is a file of flags; `kontiki up` has one of another kind.

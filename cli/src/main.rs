@@ -1,4 +1,5 @@
 //! The `kontiki` binary: process setup and dispatch to the subcommands.
+#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_deploy::output")]
 
 mod allocator;
 mod api_flags;
@@ -53,7 +54,7 @@ enum Command {
     /// Manage the container images on nodes
     Image(commands::image::Arguments),
     /// Stop, kill, crash, pause or isolate a node of a local cluster, or undo that
-    Node(commands::node::Trouble),
+    Node(commands::node::FaultArguments),
     /// Run a fault-injection scenario against a local cluster and check its guarantees
     #[command(subcommand)]
     Chaos(commands::chaos::Command),

@@ -31,13 +31,13 @@ use self::{
     patches::Documents,
     report::Report,
 };
-use crate::shape::{AGENTS_MAX, Extras, IpFamily, Request, Role, SERVERS_MAX, Settings, node_name};
+use crate::spec::{AGENTS_MAX, Extras, IpFamily, Request, Role, SERVERS_MAX, Settings, node_name};
 
 const API_VERSION: &str = "kind.x-k8s.io/v1alpha4";
 
 /// The cluster that a file describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct KindCluster {
     /// Name of the cluster, if the file has one.
     pub name: Option<String>,
     /// Number of servers.
@@ -58,7 +58,7 @@ pub struct Wanted {
     pub notes: Vec<String>,
 }
 
-impl Wanted {
+impl KindCluster {
     /// The values that the file gives.
     #[must_use]
     pub fn request(&self) -> Request {
@@ -84,7 +84,7 @@ struct Translated {
 }
 
 /// Translates a file. Without nodes it is one server, as in kind. Reads the registry files that `extraMounts` provide.
-pub fn parse(text: &str) -> Result<Wanted> {
+pub fn parse(text: &str) -> Result<KindCluster> {
     let mut file: File = yaml::single_document(text)?;
     let (kind, api_version) = (file.kind.take().unwrap_or_default(), file.api_version.take().unwrap_or_default());
     ensure!(
@@ -93,7 +93,7 @@ pub fn parse(text: &str) -> Result<Wanted> {
     );
     let mut report = Report::default();
     report.unknown_fields("", &file.others);
-    let mut wanted = Wanted { name: file.name.take().filter(|name| !name.is_empty()), ..Wanted::default() };
+    let mut wanted = KindCluster { name: file.name.take().filter(|name| !name.is_empty()), ..KindCluster::default() };
     features::gates("featureGates", &file.feature_gates, &mut report);
     features::runtime_config("runtimeConfig", &file.runtime_config, &mut report);
     networking::translate(&file.networking.take().unwrap_or_default(), &mut wanted, &mut report);
@@ -114,7 +114,7 @@ pub fn parse(text: &str) -> Result<Wanted> {
 }
 
 /// Names and counts the nodes, and applies the kubeadm patches for each.
-fn nodes(file: &mut File, wanted: &mut Wanted, report: &mut Report) -> Vec<Translated> {
+fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<Translated> {
     let mut shared = Documents::default();
     shared.patch("", &file.kubeadm_config_patches, &file.kubeadm_json_patches, report);
     let listed = file.nodes.take().filter(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![None]);
@@ -148,7 +148,7 @@ fn nodes(file: &mut File, wanted: &mut Wanted, report: &mut Report) -> Vec<Trans
 }
 
 /// Translates the kubeadm documents. As with kubeadm, the first server's configure the cluster and every kubelet.
-fn kubeadm(nodes: &mut [Translated], wanted: &mut Wanted, report: &mut Report) {
+fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Report) {
     let Some(first) = nodes.first().map(|node| node.documents.clone()) else { return };
     cluster_configuration::translate(&first.cluster, nodes, wanted, report);
     cluster_configuration::kube_proxy(&first.kube_proxy, report);

@@ -119,7 +119,7 @@ async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
         Err(status) => {
-            tracing::debug!(socket = %socket.display(), error = plugin::words(&status), "cannot get plugin info from a socket");
+            tracing::debug!(socket = %socket.display(), error = plugin::error_message(&status), "cannot get plugin info from a socket");
             return (None, false);
         }
     };
@@ -133,7 +133,11 @@ async fn ask(hosts: &[Arc<dyn Host>], socket: &Path) -> (Option<Taken>, bool) {
     let status = RegistrationStatus { plugin_registered: taken.is_ok(), error: error.clone() };
     let told = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
     if let Err(status) = &told {
-        tracing::debug!(plugin = info.name, error = plugin::words(status), "cannot notify a plugin of its registration status");
+        tracing::debug!(
+            plugin = info.name,
+            error = plugin::error_message(status),
+            "cannot notify a plugin of its registration status"
+        );
     }
     match taken {
         Ok(host) => {

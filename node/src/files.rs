@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_store::tls::Fresh;
+use kontiki_store::tls::ReloadingCert;
 use rustls::crypto::ring;
 
 /// Paths of a PEM certificate and its private key.
@@ -23,9 +23,9 @@ pub(crate) fn read_text(path: &Path) -> Result<String> {
 }
 
 /// Loads a certificate that is reloaded when its files change, so that a renewal needs no restart.
-pub(crate) fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<Fresh>> {
+pub(crate) fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<ReloadingCert>> {
     let provider = Arc::new(ring::default_provider());
-    let fresh = Fresh::new(certificate.clone(), key.clone(), provider);
+    let fresh = ReloadingCert::new(certificate.clone(), key.clone(), provider);
     fresh.with_context(|| format!("use {} with {}", certificate.display(), key.display()))
 }
 

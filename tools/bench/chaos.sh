@@ -39,7 +39,7 @@ until [ $((SECONDS - began)) -ge $((minutes * 60)) ]; do
     # scenario, writes, those of them that are there, longest time without one, requests, failed ones
     awk -v scenario="$scenario" '
       / writes acknowledged, / {writes = $3; kept = $6; silence = $(NF - 1)}
-      / requests were answered$/ {asked = $6; failed = 0}
+      / requests succeeded$/ {asked = $5; failed = 0}
       / requests failed, from / {failed = $4; asked = $6}
       END {print scenario, writes, kept, silence, asked, failed}' "$work/log" >>"$work/runs"
   done

@@ -210,7 +210,7 @@ impl Definition {
 
     /// Whether another state of the definition has the same specification and names.
     #[must_use]
-    pub fn says_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_spec_and_names(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.versions, &other.versions) && self.names == other.names
     }
 

@@ -13,7 +13,7 @@ use kontiki_cel::{Budget, EvalError, Type, TypeTable, Value as CelValue, from_js
 use serde_json::Value;
 
 use super::{lists::ItemsBefore, schema::Rule};
-use crate::{expressions::told_message, field::FieldError};
+use crate::{expressions::sanitize_message, field::FieldError};
 use compile::{Compiled, Node};
 pub use compile::{compile, environment};
 
@@ -188,7 +188,7 @@ impl Run<'_> {
             // Whoever is next hears of it if nothing is left.
             let _ = self.budget.spend(budget.spent());
             let value = value.ok()?;
-            told_message(value.as_text()?)
+            sanitize_message(value.as_text()?)
         });
         let detail = match (made, rule.message.trim()) {
             (Some(made), _) => made,

@@ -26,7 +26,7 @@ const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// A message that an expression has made, as it is told; `None` where it is empty, too long, or more than a line.
 #[must_use]
-pub fn told_message(made: &str) -> Option<String> {
+pub fn sanitize_message(made: &str) -> Option<String> {
     let text = made.trim();
     (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
 }

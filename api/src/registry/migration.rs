@@ -42,7 +42,7 @@ impl Resource {
     /// A value of the store as this server writes it, whoever has written it. What cannot be read stays as it is: whoever
     /// decodes it says so.
     #[must_use]
-    pub fn own_form(&self, value: Bytes) -> Bytes {
+    pub fn to_native_form(&self, value: Bytes) -> Bytes {
         let own = &self.stored_as;
         // Kubernetes' encoder of JSON ends objects with a line feed, as does whoever writes one by hand. They may be older than
         // fields that are always there.
@@ -133,7 +133,7 @@ mod tests {
     fn read(resource: &Resource, api_version: &str, object: &Value) -> Value {
         let (type_, json) = (resource.stored().type_().unwrap(), object.to_string());
         let stored = protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes()).unwrap().whole();
-        serde_json::from_slice(&resource.own_form(stored)).unwrap()
+        serde_json::from_slice(&resource.to_native_form(stored)).unwrap()
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
         let stored = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1beta1",
             "metadata": {"name": "a.b.io"}, "spec": {"validation": {"openAPIV3Schema": {"type": "object"}}, "version": "v1",
             "versions": [{"name": "v1", "served": true, "storage": true}]}});
-        let found: Value = serde_json::from_slice(&definitions.own_form(stored.to_string().into())).unwrap();
+        let found: Value = serde_json::from_slice(&definitions.to_native_form(stored.to_string().into())).unwrap();
         assert_eq!(found["apiVersion"], "apiextensions.k8s.io/v1");
         assert_eq!(found["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["type"], "object");
     }
@@ -175,7 +175,7 @@ mod tests {
     fn json_that_another_server_has_stored_gets_what_it_is_too_old_for() {
         let deployments = find("apps", "v1", "deployments").unwrap();
         let stored = json!({"kind": "Deployment", "apiVersion": "apps/v1", "metadata": {"name": "a"}, "spec": {"replicas": 2}});
-        let found: Value = serde_json::from_slice(&deployments.own_form(format!("{stored}\n").into())).unwrap();
+        let found: Value = serde_json::from_slice(&deployments.to_native_form(format!("{stored}\n").into())).unwrap();
         let spec = ["replicas", "progressDeadlineSeconds", "revisionHistoryLimit"].map(|field| found["spec"][field].as_i64());
         assert_eq!(spec, [Some(2), Some(600), Some(10)]);
     }
@@ -205,14 +205,14 @@ mod tests {
         let scalers = find("autoscaling", "v2", "horizontalpodautoscalers").unwrap();
         let stored = json!({"kind": "HorizontalPodAutoscaler", "apiVersion": "autoscaling/v1", "metadata": {"name": "a"},
             "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}});
-        let found: Value = serde_json::from_slice(&scalers.own_form(stored.to_string().into())).unwrap();
+        let found: Value = serde_json::from_slice(&scalers.to_native_form(stored.to_string().into())).unwrap();
         assert_eq!(found["apiVersion"], "autoscaling/v2");
         assert_eq!(found["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
         let ingresses = find("networking.k8s.io", "v1", "ingresses").unwrap();
         for unknown in
             [&br#"{"kind":"Ingress","apiVersion":"networking.k8s.io/v1beta1","metadata":{}}"#[..], b"k8s\0\xff", b"null", b""]
         {
-            assert_eq!(ingresses.own_form(Bytes::from_static(unknown)), unknown);
+            assert_eq!(ingresses.to_native_form(Bytes::from_static(unknown)), unknown);
         }
     }
 
@@ -220,6 +220,6 @@ mod tests {
     fn own_values_are_not_even_decoded() {
         let pods = find("", "v1", "pods").unwrap();
         let own = Bytes::from_static(br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"}}"#);
-        assert_eq!(pods.own_form(own.clone()).as_ptr(), own.as_ptr());
+        assert_eq!(pods.to_native_form(own.clone()).as_ptr(), own.as_ptr());
     }
 }

@@ -72,7 +72,7 @@ impl Row {
 }
 
 /// The JSON of a table of objects with their rows.
-pub fn table_pieces<'a>(
+pub fn table_chunks<'a>(
     resource: &Resource,
     group_version: &str,
     metadata: Map<String, Value>,
@@ -99,7 +99,7 @@ pub fn table_pieces<'a>(
 }
 
 /// The JSON of a list of the metadata of objects.
-pub fn partial_pieces<'a>(
+pub fn partial_chunks<'a>(
     group_version: &str,
     metadata: Map<String, Value>,
     items: impl Iterator<Item = &'a Encoded>,
@@ -163,10 +163,10 @@ mod tests {
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
                 let expected = table(schemas, "v1", Map::new(), values.iter(), now, include);
                 let rows = some.iter().map(|item| (item, Arc::new(Row::of(schemas, item, now))));
-                assert_eq!(read(&table_pieces(schemas, "v1", Map::new(), rows, include)), expected);
+                assert_eq!(read(&table_chunks(schemas, "v1", Map::new(), rows, include)), expected);
             }
             let expected: Value = values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
-            assert_eq!(read(&partial_pieces("v1", Map::new(), some.iter()))["items"], expected);
+            assert_eq!(read(&partial_chunks("v1", Map::new(), some.iter()))["items"], expected);
         }
         assert_eq!(read(&[partial_json(&objects[0], "v1")]), partial_object_metadata(&objects[0].value(), "v1"));
     }

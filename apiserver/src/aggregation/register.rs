@@ -116,7 +116,7 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (Kept, Value)
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
     let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
-    let mut news = storage.caches.news_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
+    let mut news = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut at_start, mut seen, mut unfinished) = (true, None, false);
     loop {
         // Before the first list nothing is known to be missing.

@@ -20,7 +20,7 @@ use crate::{auth::UserInfo, authorization::Decision};
 
 /// Annotations of a request that were made before it had an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Notes(pub Vec<(&'static str, String)>);
+pub struct EarlyAnnotations(pub Vec<(&'static str, String)>);
 
 /// The entry.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ const ENDED: &str = "%Y-%m-%dT%H-%M-%S";
 
 /// Where events are recorded, and for how long.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct FileSettings {
     /// The file.
     pub path: PathBuf,
     /// Bytes after which another is begun; 0 is never.
@@ -32,7 +32,7 @@ pub struct Place {
     pub age_max: Duration,
 }
 
-impl Place {
+impl FileSettings {
     /// A file with kube-apiserver's bounds: a hundred old ones of 100 MB each, for a year.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
@@ -78,12 +78,12 @@ impl Place {
 
 /// The file that is written to.
 pub struct Output {
-    place: Place,
+    place: FileSettings,
     file: BufWriter<File>,
     bytes: u64,
 }
 
-async fn open(place: &Place) -> Result<(BufWriter<File>, u64)> {
+async fn open(place: &FileSettings) -> Result<(BufWriter<File>, u64)> {
     // Events may hold Secrets and tokens.
     DirBuilder::new().recursive(true).mode(0o700).create(place.folder()).await?;
     let file = File::options().create(true).append(true).mode(0o600).open(&place.path).await?;
@@ -93,7 +93,7 @@ async fn open(place: &Place) -> Result<(BufWriter<File>, u64)> {
 
 impl Output {
     /// Opens the file, at whose end it goes on.
-    pub async fn open(place: Place) -> Result<Self> {
+    pub async fn open(place: FileSettings) -> Result<Self> {
         let (file, bytes) = open(&place).await?;
         Ok(Self { place, file, bytes })
     }
@@ -175,7 +175,8 @@ mod tests {
         let path = folder.path().join("audit.log");
         std::fs::write(&path, "old\n").unwrap();
         std::fs::write(folder.path().join("audit-of-mine.log"), "").unwrap();
-        let mut output = Output::open(Place { bytes_max: 8, files_max: 2, ..Place::new(path.clone()) }).await.unwrap();
+        let mut output =
+            Output::open(FileSettings { bytes_max: 8, files_max: 2, ..FileSettings::new(path.clone()) }).await.unwrap();
         for second in 0..5 {
             output.write(&format!("line{second}\n"), at(second)).await.unwrap();
         }
@@ -193,7 +194,7 @@ mod tests {
     async fn the_log_goes_on_where_its_file_was_taken_away() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.log");
-        let mut output = Output::open(Place { bytes_max: 10, ..Place::new(path.clone()) }).await.unwrap();
+        let mut output = Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) }).await.unwrap();
         output.write("line0\n", at(0)).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         for (second, line) in [(1, "line1\n"), (2, "2\n")] {
@@ -205,17 +206,18 @@ mod tests {
 
     #[test]
     fn what_is_too_old_goes_however_few_there_are() {
-        let place = Place { age_max: Duration::from_secs(60), ..Place::new("a/audit".into()) };
+        let place = FileSettings { age_max: Duration::from_secs(60), ..FileSettings::new("a/audit".into()) };
         let names = [place.old_name(at(0)), place.old_name(at(50)), "audit".to_owned()];
         assert_eq!(place.superseded(&names, at(70)), [&names[0]]);
-        assert!(Place { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty());
+        assert!(FileSettings { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty());
     }
 
     #[tokio::test]
     async fn nobody_else_may_read_the_log() {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
-        let mut output = Output::open(Place { bytes_max: 8, ..Place::new(folder.path().join("audit.log")) }).await.unwrap();
+        let mut output =
+            Output::open(FileSettings { bytes_max: 8, ..FileSettings::new(folder.path().join("audit.log")) }).await.unwrap();
         for second in 0..2 {
             output.write("line0\n", at(second)).await.unwrap();
         }
@@ -229,7 +231,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("log/kubernetes");
-        Output::open(Place::new(folder.join("audit.log"))).await.unwrap();
+        Output::open(FileSettings::new(folder.join("audit.log"))).await.unwrap();
         assert!(folder.join("audit.log").is_file());
         assert_eq!(std::fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::{
-    file::{self, Output, Place},
+    file::{self, FileSettings, Output},
     policy::Policy,
     webhook,
 };
@@ -33,7 +33,7 @@ impl Log {
     }
 
     /// Opens a file, at whose end the log goes on: lines of JSON.
-    pub async fn to_file(self, place: Place) -> std::io::Result<Self> {
+    pub async fn to_file(self, place: FileSettings) -> std::io::Result<Self> {
         let output = Output::open(place).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         tokio::spawn(file::write(output, receiver, self.errors.clone()));

@@ -11,9 +11,9 @@ mod policy;
 mod request;
 pub mod webhook;
 
-pub use entry::{Entry, Notes};
+pub use entry::{EarlyAnnotations, Entry};
 pub use event::Record;
-pub use file::Place;
+pub use file::FileSettings;
 pub use log::Log;
 pub use policy::{Level, Policy, PolicyError, Stage};
 pub(crate) use request::{end_entry, identify, record_body, tell};

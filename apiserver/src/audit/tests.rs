@@ -22,7 +22,7 @@ async fn recorded() -> Recorded {
 
 async fn recorded_by(policy: &str) -> Recorded {
     let folder = tempfile::tempdir().unwrap();
-    let place = Place::new(folder.path().join("audit.log"));
+    let place = FileSettings::new(folder.path().join("audit.log"));
     let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(place).await.unwrap();
     let handle = testing::server_of(crate::service::Options { audit: Some(log), ..testing::options() }).await;
     Recorded { handle, folder }

@@ -23,7 +23,7 @@ use super::{
     user::Anonymous,
     web_socket,
 };
-use crate::{audit::Notes, settings::Settings};
+use crate::{audit::EarlyAnnotations, settings::Settings};
 
 /// What is said of a token whose objects are gone.
 const INVALIDATED: &str = "service account token has been invalidated";
@@ -58,12 +58,12 @@ pub struct Authenticated {
     /// What that user is told beside the answer.
     pub warning: Option<&'static str>,
     /// What the audit log is told.
-    pub notes: Notes,
+    pub notes: EarlyAnnotations,
 }
 
 impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
     fn from(user: T) -> Self {
-        Self { user: user.into(), warning: None, notes: Notes::default() }
+        Self { user: user.into(), warning: None, notes: EarlyAnnotations::default() }
     }
 }
 
@@ -75,7 +75,7 @@ pub struct Token {
     /// What its user is told.
     pub warning: Option<&'static str>,
     /// What the audit log is told.
-    pub notes: Notes,
+    pub notes: EarlyAnnotations,
 }
 
 /// Service accounts' keys and the rules of their tokens.
@@ -280,14 +280,14 @@ impl Authenticator {
 
 impl Authenticator {
     /// What is written down of a token that should have been renewed before.
-    fn lateness(&self, claims: &Claims, now: Timestamp) -> Notes {
-        let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else { return Notes::default() };
+    fn lateness(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
+        let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else { return EarlyAnnotations::default() };
         if late <= 0 {
             self.metrics.valid.inc();
-            return Notes::default();
+            return EarlyAnnotations::default();
         }
         self.metrics.stale.inc();
-        Notes(vec![(STALE, format!("subject: {}, seconds after warning threshold: {late}", claims.sub))])
+        EarlyAnnotations(vec![(STALE, format!("subject: {}, seconds after warning threshold: {late}", claims.sub))])
     }
 
     /// Checks a token that lives in a Secret. It is meant for the API server's own audiences.
@@ -315,7 +315,7 @@ impl Authenticator {
         };
         let warning = usage.is_generated.then_some(legacy::GENERATED);
         let kind = if usage.is_generated { legacy::GENERATED_SECRET } else { legacy::MANUAL_SECRET };
-        let notes = Notes(vec![(legacy::SUBJECT, claims.subject()), (kind, claims.secret.clone())]);
+        let notes = EarlyAnnotations(vec![(legacy::SUBJECT, claims.subject()), (kind, claims.secret.clone())]);
         Ok(Token { claims: Arc::new(claims.into_claims(&self.audiences)), warning, notes })
     }
 

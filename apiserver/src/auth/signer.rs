@@ -101,7 +101,7 @@ impl Signer {
         self.fetch(BEGIN_DEADLINE).await?;
         let ask = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
         let answer = self.call("Metadata", DEADLINE, DEADLINE, ask).await;
-        let seconds = answer.map_err(|status| plugin::words(&status))?.max_token_expiration_seconds;
+        let seconds = answer.map_err(|status| plugin::error_message(&status))?.max_token_expiration_seconds;
         match u64::try_from(seconds) {
             Ok(life) if seconds >= LIFE_SECONDS_MIN => Ok(Duration::from_secs(life)),
             _ => Err(format!(
@@ -154,7 +154,7 @@ impl Signer {
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let token = match answer {
             Ok(signed) => self.assembled(signed, &claims).await,
-            Err(status) => Err(format!("while signing jwt: {}", plugin::words(&status))),
+            Err(status) => Err(format!("while signing jwt: {}", plugin::error_message(&status))),
         };
         self.metrics.signed(code.as_deref(), token.is_ok());
         token
@@ -198,7 +198,9 @@ impl Signer {
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let read = match answer {
             Ok(answer) => read(&answer, since),
-            Err(status) => Err(format!("while getting externally supported jwt signing keys: {}", plugin::words(&status))),
+            Err(status) => {
+                Err(format!("while getting externally supported jwt signing keys: {}", plugin::error_message(&status)))
+            }
         };
         self.metrics.fetched(code.as_deref(), read.as_ref().ok().map(|(_, time)| *time));
         *self.known.write() = read?.0;

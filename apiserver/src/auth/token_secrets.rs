@@ -51,7 +51,7 @@ async fn follow(storage: &Storage, keys: &Keys) {
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
     let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else { return };
     let Some(mut authorities) = RootCas::of(storage) else { return };
-    let mut news = storage.caches.news_of(&kinds);
+    let mut news = storage.caches.changes_of(&kinds);
     let mut wanting = BTreeSet::new();
     let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
     again.set_missed_tick_behavior(MissedTickBehavior::Delay);

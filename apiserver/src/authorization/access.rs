@@ -6,8 +6,8 @@ use kontiki_api::status::Status;
 
 use super::{
     Attributes, Authorizer, Decision,
-    authorities::{Step, Steps, Undecided},
     authorizer::Rules,
+    chain::{AuthorizerChain, Step, Undecided},
 };
 use crate::{
     auth::{UserInfo, user},
@@ -20,14 +20,14 @@ pub struct Access {
     /// RBAC and the Node authorizer.
     pub authorizer: Arc<Authorizer>,
     /// The configured authorizers, including webhooks, in order.
-    pub authorities: Arc<Steps>,
+    pub authorities: Arc<AuthorizerChain>,
     storage: Storage,
 }
 
 impl Access {
     /// `storage` supplies the revision that the rules must have reached before a denial is final.
     #[must_use]
-    pub fn new(authorizer: Arc<Authorizer>, authorities: Arc<Steps>, storage: Storage) -> Self {
+    pub fn new(authorizer: Arc<Authorizer>, authorities: Arc<AuthorizerChain>, storage: Storage) -> Self {
         Self { authorizer, authorities, storage }
     }
 

@@ -1,6 +1,6 @@
 //! The built-in authorizers combined: first the Node authorizer, for nodes, then RBAC, for all users.
 //!
-//! In: watch cache events, through [`super::follow`]. Out: decisions based on the current state, and the revision up to which
+//! In: watch cache events, through [`super::sync`]. Out: decisions based on the current state, and the revision up to which
 //! that state is complete, so that a denial can be rechecked against very recent writes.
 
 use std::time::Duration;

@@ -9,7 +9,7 @@ use kontiki_api::{field::FieldError, names};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{authorities::Authority, conditions::Condition, webhook::Settings};
+use super::{chain::AuthorizerConfig, conditions::Condition, webhook::Settings};
 use crate::outbound::kubeconfig::Server;
 
 const GROUP: &str = "apiserver.config.k8s.io/";
@@ -91,7 +91,7 @@ pub enum ConfigError {
 ///
 /// # Errors
 /// It is no AuthorizationConfiguration, or breaks its rules.
-pub fn parse(text: &[u8]) -> Result<Vec<Authority>, ConfigError> {
+pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
     let file: File = serde_norway::from_slice(text)?;
     let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
     if !VERSIONS.contains(&version) || file.kind != KIND {
@@ -135,7 +135,7 @@ impl Reader {
         None
     }
 
-    fn authority(&mut self, at: &str, entry: Entry) -> Option<Authority> {
+    fn authority(&mut self, at: &str, entry: Entry) -> Option<AuthorizerConfig> {
         let type_field = format!("{at}.type");
         let type_ = self.one_of(&type_field, &entry.r#type, &TYPES)?;
         if type_ != "Webhook" && !self.types.insert(type_.to_owned()) {
@@ -144,7 +144,7 @@ impl Reader {
         }
         self.name(&format!("{at}.name"), type_, &entry.name);
         match (type_, entry.webhook) {
-            ("Webhook", Some(webhook)) => self.webhook(at, entry.name, webhook).map(Authority::Webhook),
+            ("Webhook", Some(webhook)) => self.webhook(at, entry.name, webhook).map(AuthorizerConfig::Webhook),
             ("Webhook", None) => {
                 self.required(&format!("{at}.webhook"), "required when type=Webhook");
                 None
@@ -153,8 +153,8 @@ impl Reader {
                 self.invalid(&format!("{at}.webhook"), "non-null", "may only be specified when type=Webhook");
                 None
             }
-            ("Node", None) => Some(Authority::Nodes),
-            ("RBAC", None) => Some(Authority::Roles),
+            ("Node", None) => Some(AuthorizerConfig::Nodes),
+            ("RBAC", None) => Some(AuthorizerConfig::Roles),
             (_, None) => {
                 self.errors.push(FieldError::forbidden(type_field, "only Node, RBAC and Webhook are supported"));
                 None
@@ -271,7 +271,7 @@ mod tests {
 
     const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n";
 
-    fn parse(text: &str) -> Result<Vec<Authority>, String> {
+    fn parse(text: &str) -> Result<Vec<AuthorizerConfig>, String> {
         super::parse(format!("{HEAD}{text}").as_bytes()).map_err(|error| error.to_string())
     }
 
@@ -300,7 +300,7 @@ authorizers:
             kubeconfig.display()
         ));
         let order = order.unwrap();
-        let [Authority::Nodes, Authority::Webhook(webhook), Authority::Roles] = order.as_slice() else {
+        let [AuthorizerConfig::Nodes, AuthorizerConfig::Webhook(webhook), AuthorizerConfig::Roles] = order.as_slice() else {
             panic!("{order:?}");
         };
         assert!(webhook.is_strict && webhook.conditions.len() == 1);

@@ -7,22 +7,22 @@
 
 mod access;
 mod attributes;
-pub mod authorities;
 mod authorizer;
+pub mod chain;
 mod conditions;
 pub mod configuration;
 pub mod escalation;
-pub mod follow;
 pub mod index;
 mod metrics;
 pub mod node;
 mod request;
 pub mod reviews;
 pub mod rules;
+pub mod sync;
 pub mod webhook;
 
 pub use access::Access;
 pub use attributes::{Attributes, Decision, Failure};
-pub use authorities::{Authorities, Authority};
 pub use authorizer::{Authorizer, Rules};
+pub use chain::{AuthorizationConfig, AuthorizerConfig};
 pub use index::Index;

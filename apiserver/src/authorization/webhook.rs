@@ -177,7 +177,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        authorization::{Authorities, Authority},
+        authorization::{AuthorizationConfig, AuthorizerConfig},
         testing::{
             self,
             extension::{Extension, json as answer_json},
@@ -212,8 +212,8 @@ mod tests {
             is_strict: false,
             conditions: Vec::new(),
         };
-        let order = vec![Authority::Nodes, Authority::Roles, Authority::Webhook(webhook)];
-        let authorities = Authorities { order, file: None };
+        let order = vec![AuthorizerConfig::Nodes, AuthorizerConfig::Roles, AuthorizerConfig::Webhook(webhook)];
+        let authorities = AuthorizationConfig { order, file: None };
         let settings = crate::settings::Settings { authorities, ..crate::settings::Settings::default() };
         let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
         let ann = UserInfo::authenticated("ann", [""; 0]);

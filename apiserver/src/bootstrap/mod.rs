@@ -25,7 +25,7 @@ use crate::{
     addresses::{ServiceNetwork, ServiceNetworks, repair},
     admission::flow_control,
     aggregation,
-    auth::{UserInfo, certificate::Followed, token_tracking},
+    auth::{UserInfo, certificate::ReloadingTls, token_tracking},
     flowcontrol::{self, dangling},
     service::{Handle, Options},
 };
@@ -39,11 +39,11 @@ const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "ku
 /// Creates what is missing and mends what was changed, again and again until all of it is there, then marks the server
 /// ready; afterwards keeps what no cluster can be without, and keeps true what a server keeps of itself: the endpoints of the API,
 /// its Lease, the node ports that are taken, since when the use of tokens is written down, and which flow schemas lead nowhere.
-pub fn run(handle: Handle, tls: Arc<Followed>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(make_and_keep(handle, tls, cancel))
 }
 
-async fn make_and_keep(handle: Handle, tls: Arc<Followed>, cancel: CancellationToken) {
+async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
     for step in steps(options) {
         let made = futures::stream::iter(step).for_each_concurrent(AT_ONCE, |(key, object)| {

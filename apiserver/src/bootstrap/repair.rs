@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ensure, steps};
 use crate::{
-    auth::certificate::Followed,
+    auth::certificate::ReloadingTls,
     service::{Handle, Options},
 };
 
@@ -25,7 +25,7 @@ use crate::{
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Makes what is missing, until `cancel`.
-pub async fn run(handle: Handle, tls: Arc<Followed>, cancel: CancellationToken) {
+pub async fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
     let (objects, mut told) = (objects(options), options.trust.config_map());
     while cancel.run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1)))).await.is_some() {

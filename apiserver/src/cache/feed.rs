@@ -59,7 +59,7 @@ impl Caches {
 
     /// Tells of changes of some built-in kinds.
     #[must_use]
-    pub fn news_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
+    pub fn changes_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
         self.followers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 

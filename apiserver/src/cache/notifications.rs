@@ -77,7 +77,7 @@ mod tests {
     async fn a_follower_is_woken_by_its_kinds_alone() {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
-        let mut news = storage.caches.news_of(&[SECRETS]);
+        let mut news = storage.caches.changes_of(&[SECRETS]);
         for (plural, name, wakes) in [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)] {
             let (path, object) = (format!("/api/v1/namespaces/default/{plural}"), json!({"metadata": {"name": name}}));
             assert_eq!(testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await.0, 201);

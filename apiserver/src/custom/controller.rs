@@ -39,7 +39,7 @@ const MANAGER: &str = "kube-apiserver";
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
-    let mut news = handle.server().storage.caches.news_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
+    let mut news = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let (mut overview, mut seen, mut unfinished) = (Overview::default(), None, false);
     loop {
         let changes = cache.version();

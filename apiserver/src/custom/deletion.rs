@@ -38,7 +38,7 @@ pub async fn delete_objects(storage: &Storage, definitions: &Resource, definitio
 }
 
 async fn delete_object(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
-    match delete::without_asking(storage, resource, object).await {
+    match delete::without_admission(storage, resource, object).await {
         // Other servers do the same.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),

@@ -126,7 +126,7 @@ impl Table {
     /// Prefixes of the resources of which something else is said than in an older table.
     pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let changed = move |(name, known): (&String, &'a Known)| {
-            let old = before.definitions.get(name).filter(|old| !old.definition.says_the_same(&known.definition));
+            let old = before.definitions.get(name).filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
             old.and(known.resources.first().copied().or(known.stored)).map(|resource| resource.prefix.as_str())
         };
         self.definitions.iter().filter_map(changed)

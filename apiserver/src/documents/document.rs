@@ -6,21 +6,21 @@ use kontiki_api::discovery;
 
 use crate::{
     pretty,
-    response::{self, Body, Packed},
+    response::{self, Body, Precompressed},
     service::Call,
 };
 
 /// One that is kept.
 pub struct Document {
     hash: String,
-    packed: Packed,
+    packed: Precompressed,
     /// Where it is worth its room.
     plain: Option<Bytes>,
 }
 
 impl Document {
     pub(super) fn new(bytes: Vec<u8>, is_kept_plain: bool) -> Self {
-        let (hash, packed) = (discovery::hash(&bytes), Packed::new(&bytes));
+        let (hash, packed) = (discovery::hash(&bytes), Precompressed::new(&bytes));
         Self { hash, packed, plain: is_kept_plain.then(|| bytes.into_boxed_slice().into()) }
     }
 

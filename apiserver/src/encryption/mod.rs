@@ -153,7 +153,7 @@ impl Encryption {
             Some((chain, place)) => chain.open(stored, place),
             None => chain::open_plain(stored),
         })?;
-        Ok(Opened { value: resource.own_form(opened.value), stale: opened.stale })
+        Ok(Opened { value: resource.to_native_form(opened.value), stale: opened.stale })
     }
 
     fn with<T>(&self, resource: &Resource, key: &str, act: impl FnOnce(Option<(&chain::Chain, Place<'_>)>) -> T) -> T {

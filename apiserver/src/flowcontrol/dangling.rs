@@ -27,7 +27,7 @@ const CONDITION: &str = "Dangling";
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
-    let mut news = server.storage.caches.news_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
+    let mut news = server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
     let (mut seen, mut unfinished) = (None, false);
     loop {
         let versions = (schemas.version(), levels.version());

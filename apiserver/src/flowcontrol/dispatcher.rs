@@ -22,7 +22,7 @@ use crate::{auth::UserInfo, limits::REQUEST_DEADLINE, request::RequestInfo};
 const WAIT_MAX: Duration = Duration::from_secs(REQUEST_DEADLINE.as_secs() / 4);
 
 /// The gate.
-pub struct Gate {
+pub struct Dispatcher {
     state: Mutex<State>,
     metrics: Metrics,
     hasher: ahash::RandomState,
@@ -48,7 +48,7 @@ struct Running {
 
 /// Held while a request waits: whoever drops it before its turn was decided has gone.
 struct WaitGuard<'a> {
-    gate: &'a Gate,
+    gate: &'a Dispatcher,
     class: &'a Class,
     began: Instant,
     is_over: bool,
@@ -64,14 +64,14 @@ impl Drop for WaitGuard<'_> {
 
 /// Held while a request is worked on, or waits.
 pub struct Permit {
-    gate: Arc<Gate>,
+    gate: Arc<Dispatcher>,
     level: String,
     id: u64,
     /// Counted since its turn has come.
     seats: Option<Seats>,
 }
 
-impl Gate {
+impl Dispatcher {
     /// A gate with that many seats and the default configuration.
     pub fn new(seats: u32, registry: &mut prometheus_client::registry::Registry) -> Self {
         let gate = Self {
@@ -232,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_level_that_is_full_makes_its_own_requests_wait() {
-        let gate = Arc::new(Gate::new(49, &mut Registry::default()));
+        let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         // 49 seats over 245 shares: leader-election has 2 and lends none.
         let (one, other) = (gate.enter(&class("leader-election", "a"), 1).await.unwrap(), class("leader-election", "b"));
         let mut held = vec![one];
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_level_may_have_any_number_of_shares() {
-        let (gate, mut configuration) = (Gate::new(600, &mut Registry::default()), Configuration::default());
+        let (gate, mut configuration) = (Dispatcher::new(600, &mut Registry::default()), Configuration::default());
         for level in configuration.levels.values_mut() {
             (level.shares, level.borrowing) = (u32::MAX, Some(u32::MAX));
         }
@@ -266,7 +266,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_cannot_wait_is_refused() {
-        let gate = Arc::new(Gate::new(49, &mut Registry::default()));
+        let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         let mut held = Vec::new();
         let refused = loop {
             match gate.enter(&class("catch-all", "a"), 1).await {

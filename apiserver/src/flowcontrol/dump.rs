@@ -60,11 +60,11 @@ mod tests {
 
     use prometheus_client::registry::Registry;
 
-    use crate::flowcontrol::{Class, Gate};
+    use crate::flowcontrol::{Class, Dispatcher};
 
     #[tokio::test]
     async fn people_see_who_waits_and_who_has_gone() {
-        let gate = Arc::new(Gate::new(1, &mut Registry::default()));
+        let gate = Arc::new(Dispatcher::new(1, &mut Registry::default()));
         let class = Class { schema: "global-default".into(), level: "global-default".into(), ..Class::default() };
         let held = gate.enter(&class, 1).await;
         assert!(held.is_ok());

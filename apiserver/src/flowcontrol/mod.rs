@@ -18,6 +18,6 @@ mod width;
 
 pub use config::{Class, Configuration};
 pub use defaults::{mandatory, objects};
-pub use dispatcher::{Gate, Permit};
+pub use dispatcher::{Dispatcher, Permit};
 pub use sync::start;
 pub use width::seats;

@@ -9,11 +9,11 @@ use kontiki_api::{
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::{Configuration, Gate};
+use super::{Configuration, Dispatcher};
 use crate::cache::{Caches, ResourceCache};
 
 /// Follows the watch cache until `cancel`. Until it is filled, and while it holds nothing, the defaults are in force.
-pub fn start(caches: Arc<Caches>, gate: Arc<Gate>, cancel: CancellationToken) {
+pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
@@ -22,10 +22,10 @@ pub fn start(caches: Arc<Caches>, gate: Arc<Gate>, cancel: CancellationToken) {
     });
 }
 
-async fn follow(caches: &Caches, gate: &Gate) {
+async fn follow(caches: &Caches, gate: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
     let followed: Vec<Arc<ResourceCache>> = keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
-    let mut news = caches.news_of(&keys);
+    let mut news = caches.changes_of(&keys);
     loop {
         news.changed().await;
         let objects: Vec<Value> = followed

@@ -181,11 +181,11 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
             return value_in(StatusCode::OK, &list, accepted);
         }
         Form::Object => json_pieces(resource, page),
-        Form::Partial(version) => table::partial_pieces(&meta_version(version), metadata, objects),
+        Form::Partial(version) => table::partial_chunks(&meta_version(version), metadata, objects),
         Form::Table(version) => {
             let now = Timestamp::now();
             let rows = page.objects.iter().map(|object| (&object.encoded, object.row(resource, now)));
-            table::table_pieces(resource, &meta_version(version), metadata, rows, include)
+            table::table_chunks(resource, &meta_version(version), metadata, rows, include)
         }
     };
     if accepted.pretty || accepted.encoding == Encoding::Yaml {

@@ -47,7 +47,7 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     let upgrade = call.upgrade.lock().take();
     let (Some(key), Some(upgrade)) = (key, upgrade) else { return Err(Status::bad_request("Upgrade request required")) };
     let accept = derive_accept_key(key.as_bytes());
-    call.go_on(async move {
+    call.spawn_session(async move {
         let connection = match upgrade.await {
             Ok(connection) => TokioIo::new(connection),
             Err(error) => return tracing::debug!(%error, "cannot upgrade the log connection"),

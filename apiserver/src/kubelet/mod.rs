@@ -325,7 +325,7 @@ async fn join(
         return turned_down(response).await;
     }
     let far = hyper::upgrade::on(&mut response);
-    call.go_on(async move {
+    call.spawn_session(async move {
         match tokio::try_join!(upgrade, far) {
             Ok((near, far)) => {
                 // Either side may end the session as it likes.

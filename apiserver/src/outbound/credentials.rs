@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, io, path::Path, time::Instant};
 
 use http::HeaderValue;
 
-use super::{Identity, Target, kubeconfig, reread::Reread};
+use super::{Identity, Target, kubeconfig, reload::Reloading};
 
 /// What one server is shown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Credential {
 
 /// What each server is shown, as the files say it at the moment.
 #[derive(Clone, Debug, Default)]
-pub struct Credentials(Option<Reread<Known>>);
+pub struct Credentials(Option<Reloading<Known>>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Known {
@@ -44,7 +44,7 @@ impl Credentials {
     /// What is wrong with it.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
-        let known = Reread::new(move || {
+        let known = Reloading::new(move || {
             let (by_server, current) = kubeconfig::users(&text, &read)?;
             let others = current.and_then(|name| by_server.get(&name)).cloned();
             Ok(Known { by_server, others })

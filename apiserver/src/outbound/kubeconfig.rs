@@ -18,7 +18,7 @@ use kontiki_api::kubeconfig::{Kubeconfig, ReadFile, User};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::{Answer, Connections, Credential, Identity, Target, reread::Reread, tls};
+use super::{Answer, Connections, Credential, Identity, Target, reload::Reloading, tls};
 
 /// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A webhook server and its connection pool.
 #[derive(Clone, Debug)]
 pub struct Server {
-    endpoint: Reread<Endpoint>,
+    endpoint: Reloading<Endpoint>,
     connections: Arc<Connections>,
 }
 
@@ -47,7 +47,7 @@ impl Server {
     /// The kubeconfig is invalid, or a file that it refers to cannot be read.
     pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
         let text = text.to_vec();
-        Ok(Self { endpoint: Reread::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
+        Ok(Self { endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
     }
 
     /// Reads a kubeconfig file. Relative paths in it start at its directory.

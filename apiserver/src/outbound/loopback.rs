@@ -38,7 +38,7 @@ impl Loopback {
     /// There is no such path, or no answer in time.
     pub(super) async fn ask(&self, path: &str, body: &Value, deadline: Duration) -> Result<Answer, String> {
         let path = path.parse::<http::Uri>().map_err(|error| format!("invalid path {path:?}: {error}"))?;
-        let mut call = Call::of_itself(Method::POST, path, body);
+        let mut call = Call::internal(Method::POST, path, body);
         for name in [header::CONTENT_TYPE, header::ACCEPT] {
             call.headers.insert(name, HeaderValue::from_static("application/json"));
         }

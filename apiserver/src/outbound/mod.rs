@@ -10,7 +10,7 @@ mod endpoints;
 pub mod kubeconfig;
 pub mod loopback;
 mod proxy;
-mod reread;
+mod reload;
 mod resolve;
 pub mod tls;
 pub mod ttl_cache;

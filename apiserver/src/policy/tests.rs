@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     auth::UserInfo,
     authorization::{
-        authorities::{Authorities, Authority},
+        chain::{AuthorizationConfig, AuthorizerConfig},
         webhook,
     },
     service::{Handle, Options},
@@ -221,7 +221,7 @@ async fn what_only_an_authorization_webhook_allows_counts_in_expressions() {
     })
     .await;
     let minute = Duration::from_secs(60);
-    let authority = Authority::Webhook(webhook::Settings {
+    let authority = AuthorizerConfig::Webhook(webhook::Settings {
         name: "tickler".to_owned(),
         server: extension.in_kubeconfig("/"),
         version: "v1".to_owned(),
@@ -231,7 +231,7 @@ async fn what_only_an_authorization_webhook_allows_counts_in_expressions() {
         is_strict: true,
         conditions: Vec::new(),
     });
-    let authorities = Authorities { order: vec![Authority::Roles, authority], file: None };
+    let authorities = AuthorizationConfig { order: vec![AuthorizerConfig::Roles, authority], file: None };
     let settings = Settings { authorities, ..Settings::default() };
     let handle = testing::server_of(Options { settings, ..testing::options() }).await;
     let account = "authorizer.serviceAccount('default', 'a').group('').resource('pods')";

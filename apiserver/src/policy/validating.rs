@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use kontiki_api::{
-    expressions::told_message,
+    expressions::sanitize_message,
     resources::{VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS},
     status::Status,
 };
@@ -93,7 +93,7 @@ fn failed_message(validation: &Value, expression: &str, scope: &Scope<'_>, budge
     let made = text(validation, "messageExpression");
     if !made.is_empty()
         && let Ok(CelValue::String(message)) = scope.evaluate(made, budget)
-        && let Some(message) = told_message(&message)
+        && let Some(message) = sanitize_message(&message)
     {
         return message;
     }

@@ -112,7 +112,7 @@ pub fn body(body: Incoming) -> Body {
 #[must_use]
 pub fn switch(call: &Call, near: hyper::upgrade::OnUpgrade, mut found: Response<Incoming>) -> Response<Body> {
     let far = hyper::upgrade::on(&mut found);
-    call.go_on(join(near, far));
+    call.spawn_session(join(near, far));
     let mut answer = Response::new(response::full(Bytes::new()));
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     *answer.headers_mut() = found.headers().clone();

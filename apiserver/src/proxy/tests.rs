@@ -30,7 +30,7 @@ fn call(method: Method, path: &str, headers: &[(&'static str, &str)]) -> Call {
     for (name, value) in headers {
         map.append(*name, value.parse().unwrap());
     }
-    let call = Call::of_itself(method, path.parse().unwrap(), &json!("hello"));
+    let call = Call::internal(method, path.parse().unwrap(), &json!("hello"));
     Call { headers: map, peer: Some("10.0.0.9".parse().unwrap()), ..call }
 }
 

@@ -12,24 +12,24 @@ use hyper_util::{
     server::conn::auto,
 };
 use jiff::Timestamp;
-use kontiki_store::gathering::Gathering;
+use kontiki_store::coalescing::CoalescingIo;
 use rustls_pki_types::UnixTime;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    audit::{self, Notes},
+    audit::{self, EarlyAnnotations},
     auth::{
         Authenticated, Peer, UserInfo,
         certificate::{self, Clients},
     },
     component::Component,
     cors,
+    executor::{self, RequestExecutor, TrackedBody},
     grpc::{self, Grpc},
     request::RequestInfo,
     response::{self, Body},
     service::{Call, Handle},
-    turns::{self, Answered, Turns},
     warnings,
 };
 
@@ -79,7 +79,7 @@ pub(super) async fn serve(
     };
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let client = acceptor.clients.peer(chain, UnixTime::now());
-    let (calls, leaving) = (Turns::default(), shutdown.child_token());
+    let (calls, leaving) = (RequestExecutor::default(), shutdown.child_token());
     converse(stream, Session { server, client, address, calls, leaving }, IDLE_TIMEOUT).await;
 }
 
@@ -88,7 +88,7 @@ struct Session {
     server: Server,
     client: Peer,
     address: Option<SocketAddr>,
-    calls: Turns,
+    calls: RequestExecutor,
     /// Cancelled for this connection alone, or with the server.
     leaving: CancellationToken,
 }
@@ -100,7 +100,7 @@ async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, 
     let service = service_fn(move |request| {
         let (conversation, turn) = (Arc::clone(&conversation), conversation.calls.begin());
         // Boxed, for hyper moves what it gets several times.
-        Box::pin(async move { Ok::<_, Infallible>(Answered::by(turn, conversation.answer(request).await)) })
+        Box::pin(async move { Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await)) })
     });
     let mut builder = auto::Builder::new(calls.clone());
     builder
@@ -116,7 +116,7 @@ async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, 
         .max_header_list_size(HEADER_BYTES_MAX)
         .initial_connection_window_size(WAITING_BYTES_MAX)
         .keep_alive_interval(Some(Duration::from_secs(30)));
-    let stream = Gathering::new(stream);
+    let stream = CoalescingIo::new(stream);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service);
     tokio::pin!(serving);
     tokio::select! {
@@ -181,7 +181,7 @@ impl Session {
         answer
     }
 
-    async fn answer_user(&self, user: Arc<UserInfo>, notes: Notes, mut request: Request<Incoming>) -> Response<Body> {
+    async fn answer_user(&self, user: Arc<UserInfo>, notes: EarlyAnnotations, mut request: Request<Incoming>) -> Response<Body> {
         let Server { handle, grpc, component } = &self.server;
         if let Some(component) = component {
             let info = RequestInfo::parse(request.method(), request.uri());
@@ -197,7 +197,7 @@ impl Session {
         let (head, body) = request.into_parts();
         let info = RequestInfo::parse(&head.method, &head.uri);
         if info.verb == "list" {
-            turns::move_on().await;
+            executor::move_to_own_task().await;
         }
         let mut call = Call::new(user, info, head, self.address.map(|address| address.ip()));
         *call.coming.get_mut() = Some(body);

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{ApiServer, Call};
 use crate::{
     admission::NamespaceCreator,
-    audit::Notes,
+    audit::EarlyAnnotations,
     handlers::write,
     outbound::{ANSWER_BYTES_MAX, Answer},
 };
@@ -25,7 +25,7 @@ pub(super) fn connect(server: &Arc<ApiServer>) {
         let server = weak.upgrade();
         let response = async move {
             let server = server.ok_or("the server is shutting down")?;
-            let (head, body) = server.handle(call, Notes::default()).await.into_parts();
+            let (head, body) = server.handle(call, EarlyAnnotations::default()).await.into_parts();
             let body = Limited::new(body.map_err(concrete_error), ANSWER_BYTES_MAX).collect().await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             Ok(Answer { code: head.status, headers: head.headers, body })
@@ -44,7 +44,7 @@ impl NamespaceCreator for ApiServer {
     async fn create_namespace(&self, name: &str) -> Result<(), Status> {
         let resource = registry::of(&NAMESPACES).ok_or_else(Status::no_such_path)?;
         let namespace = json!({ "metadata": { "name": name } });
-        let call = Call::of_itself(Method::POST, Uri::from_static("/api/v1/namespaces"), &namespace);
+        let call = Call::internal(Method::POST, Uri::from_static("/api/v1/namespaces"), &namespace);
         write::create(self, &call, resource).await.map(drop)
     }
 }

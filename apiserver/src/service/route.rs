@@ -15,7 +15,7 @@ use super::{ApiServer, Call, connection};
 use crate::{
     admission::{self, Operation},
     aggregation,
-    audit::{self, Notes},
+    audit::{self, EarlyAnnotations},
     auth::{impersonation::Impersonation, token_request},
     authorization::reviews,
     flowcontrol,
@@ -36,7 +36,7 @@ fn error_response(call: &Call, status: &Status) -> Response<Body> {
 
 impl ApiServer {
     /// Answers a request, whatever happens to it.
-    pub(crate) async fn handle(&self, mut call: Call, notes: Notes) -> Response<Body> {
+    pub(crate) async fn handle(&self, mut call: Call, notes: EarlyAnnotations) -> Response<Body> {
         let began = std::time::Instant::now();
         let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
         call.entry = self.begin_entry(&call);

@@ -6,10 +6,10 @@
 
 pub mod continue_token;
 mod create;
-pub mod cut_off;
 mod event_leases;
 mod guard;
 pub mod keys;
+pub mod leader_loss;
 mod read;
 pub mod root;
 mod write;

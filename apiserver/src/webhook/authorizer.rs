@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::{
     admission::{Context, Request},
     auth::UserInfo,
-    authorization::{Attributes, Authorizer, Decision, authorities::Steps},
+    authorization::{Attributes, Authorizer, Decision, chain::AuthorizerChain},
 };
 
 /// What expressions about one request know of rights.
@@ -24,7 +24,7 @@ use crate::{
 pub struct CelAuthorizer {
     authorizer: Arc<Authorizer>,
     /// Who else is asked, where a webhook is.
-    others: Option<Arc<Steps>>,
+    others: Option<Arc<AuthorizerChain>>,
     answers: Mutex<Answers>,
 }
 

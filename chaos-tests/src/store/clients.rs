@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use futures::{StreamExt, stream};
 use kontiki_judge::{
     calls::{Seen, draw, remember},
-    check::{leases::Lease, past::Look},
+    check::{historical_reads::HistoricalRead, leases::Lease},
     history::{Answer, Call, Key, Step, Value},
     wire,
 };
@@ -142,7 +142,7 @@ impl Client {
                 Err(status) if status.message() == COMPACTED => None,
                 Err(_) => continue,
             };
-            self.records.past.lock().looks.push(Look { revision, found });
+            self.records.past.lock().looks.push(HistoricalRead { revision, found });
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use kontiki_judge::{
-    check::{self, leases::Lease, linearizability, past::Past, unanswered, watch::Watched},
+    check::{self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched},
     history::{History, Key},
     trace::Trace,
 };
@@ -118,7 +118,7 @@ impl Records {
             |watchers: &[Mutex<Watched>]| -> Vec<Watched> { watchers.iter().map(|watched| watched.lock().clone()).collect() };
         let of_all = copy(&self.of_all);
         let truth = check::heard(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
-        let settled = unanswered::settle(&self.history.operations(), &truth);
+        let settled = indeterminate::settle(&self.history.operations(), &truth);
         settled.and_then(|settled| linearizability::check(&settled)).map_err(|error| format!("linearizability: {error}"))?;
         check::leases::check(&self.leases.lock(), &of_all)
     }

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use kontiki_judge::check::copies;
+use kontiki_judge::check::convergence;
 use kontiki_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 use nix::sys::signal::Signal;
 use rand::{SeedableRng, rngs::StdRng};
@@ -84,7 +84,7 @@ impl World {
             Ok(world.records.of_all.iter().chain(&world.records.of_one_key).all(|watched| reach(watched) >= revision))
         })?;
         self.runtime.block_on(watchers.shutdown());
-        let finding = self.records.judge().and_then(|()| copies::check_hashes(&hashes, revision)).err();
+        let finding = self.records.judge().and_then(|()| convergence::check_hashes(&hashes, revision)).err();
         let operations = self.records.history.operations();
         let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
         let counts = self.records.counts().map(|(what, count)| format!("{count} {what}")).join(", ");
@@ -208,7 +208,7 @@ impl World {
     /// The revision that all have come to, with their hashes.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
         let told = self.ask_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
-        Some((copies::comparable(&told, self.records.history.last_revision())?, told))
+        Some((convergence::comparable(&told, self.records.history.last_revision())?, told))
     }
 }
 

@@ -40,7 +40,7 @@ pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluste
     eventually(DEADLINE, "the port leads to the kubelet", || Ok(TcpStream::connect(("127.0.0.1", port)).ok()))?;
 
     let (is_well, told) = cluster.status()?;
-    ensure!(is_well && told.contains("all is well") && told.contains("nodes    2 of 2 Ready"), "{told}");
+    ensure!(is_well && told.contains(": healthy") && told.contains("nodes    2 of 2 Ready"), "{told}");
     make_trouble_by_plan(cluster, &kubectl)?;
     cluster.act("pause", "agent-1")?;
     let (_, told) = cluster.status()?;
@@ -48,7 +48,7 @@ pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluste
     cluster.act("resume", "agent-1")?;
     cluster.act("stop", "agent-1")?;
     let refused = cluster.run(&["chaos", "run", "crashes", "--name", &cluster.name]);
-    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("is not well")), "{refused:?}");
+    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")), "{refused:?}");
     let (is_well, told) = cluster.status()?;
     ensure!(!is_well && told.contains("agent-1 was stopped: `kontiki node start agent-1"), "{told}");
     ensure!(cluster.run(&["logs", "server-1", "--name", &cluster.name])?.contains("==> server <=="), "no log of the server");
@@ -67,7 +67,7 @@ fn make_trouble_by_plan(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     for part in [
         "  server-1: Kontiki's processes are killed",
         "  agent-1: Kontiki's processes are killed",
-        "as before",
+        "  recovered ",
         "writes acknowledged",
         "requests failed, from",
     ] {

@@ -37,7 +37,7 @@ fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Res
     ensure!(status == format!("cluster {name} is stopped; `kontiki up --name {name}` starts it\n"), "{status}");
 
     let output = host.kontiki(&["down"])?;
-    ensure!(output.contains("is gone") && listed(host)?.is_empty(), "{output}");
+    ensure!(output.contains("was deleted") && listed(host)?.is_empty(), "{output}");
     Ok(())
 }
 

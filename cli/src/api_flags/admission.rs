@@ -50,8 +50,7 @@ impl Arguments {
             errors.extend(unknown.map(|name| format!("--{flag} cannot be honoured: unknown plugin {name:?}")));
         }
         let both = on.iter().filter(|name| off.contains(name));
-        errors
-            .extend(both.map(|name| format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")));
+        errors.extend(both.map(|name| format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")));
         errors
     }
 

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use kontiki_apiserver::{
-    authorization::{Authorities, Authority, configuration, webhook},
+    authorization::{AuthorizationConfig, AuthorizerConfig, configuration, webhook},
     outbound::kubeconfig::Server,
 };
 
@@ -34,12 +34,12 @@ pub struct Arguments {
 
 impl Arguments {
     /// Who decides: whom the file names, or else these modes.
-    pub fn authorities(&self, modes: &[String]) -> Result<Authorities, String> {
+    pub fn authorities(&self, modes: &[String]) -> Result<AuthorizationConfig, String> {
         if let Some(path) = &self.authorization_config {
             let wrong = |error: String| format!("--authorization-config {}: {error}", path.display());
             let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
             let order = configuration::parse(&text).map_err(|error| wrong(error.to_string()))?;
-            return Ok(Authorities { order, file: Some((path.clone(), text)) });
+            return Ok(AuthorizationConfig { order, file: Some((path.clone(), text)) });
         }
         if self.authorization_webhook_config_file.is_some() && !modes.iter().any(|mode| mode == "Webhook") {
             return Err("cannot specify --authorization-webhook-config-file without mode Webhook".to_owned());
@@ -51,21 +51,21 @@ impl Arguments {
         if order.is_empty() {
             return Err("at least one authorization-mode must be passed".to_owned());
         }
-        Ok(Authorities { order, file: None })
+        Ok(AuthorizationConfig { order, file: None })
     }
 
     /// The authorizers of `kontiki server`: Node, RBAC and then the webhook, if any.
-    pub fn server_authorizers(&self) -> Result<Authorities, String> {
+    pub fn server_authorizers(&self) -> Result<AuthorizationConfig, String> {
         let webhook = self.authorization_webhook_config_file.is_some().then_some("Webhook");
         self.authorities(&["Node", "RBAC"].into_iter().chain(webhook).map(str::to_owned).collect::<Vec<_>>())
     }
 
-    fn authority(&self, mode: &str) -> Result<Authority, String> {
+    fn authority(&self, mode: &str) -> Result<AuthorizerConfig, String> {
         match mode {
-            "Node" => Ok(Authority::Nodes),
-            "RBAC" => Ok(Authority::Roles),
-            "Webhook" => self.webhook().map(Authority::Webhook),
-            _ => Err(format!("--authorization-mode={mode} cannot be honoured: the supported modes are Node, RBAC and Webhook")),
+            "Node" => Ok(AuthorizerConfig::Nodes),
+            "RBAC" => Ok(AuthorizerConfig::Roles),
+            "Webhook" => self.webhook().map(AuthorizerConfig::Webhook),
+            _ => Err(format!("--authorization-mode={mode} cannot be honoured: only Node, RBAC and Webhook are supported")),
         }
     }
 

@@ -10,7 +10,7 @@ const GOAWAY_CHANCE_MAX: f64 = 0.02;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Port range for NodePort Services: FIRST-LAST or FIRST+COUNT
+    /// Port range for NodePort Services: FIRST-LAST or FIRST+OFFSET
     #[arg(long, default_value = "30000-32767", value_parser = NodePorts::parse, env = "KONTIKI_SERVICE_NODE_PORT_RANGE")]
     pub service_node_port_range: NodePorts,
     /// tolerationSeconds of the default toleration for the not-ready taint

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kontiki_apiserver::auth::openid::{ConfigurationFile, Issuer, Settings, Users};
+use kontiki_apiserver::auth::openid::{AuthenticationConfig, ConfigurationFile, Issuer, Settings};
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
@@ -42,18 +42,20 @@ pub struct Arguments {
 impl Arguments {
     /// Who signs users' tokens, and where who has none is let in, if that is said; or every mistake. `own` issues the tokens of
     /// service accounts.
-    pub fn users(self, own: &str) -> Result<Users, Vec<String>> {
+    pub fn users(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
         let file = self.authentication_config.clone();
         let issuer = self.issuer()?;
-        let Some(path) = file else { return Ok(Users { issuers: issuer.into_iter().collect(), anonymous: None, file: None }) };
+        let Some(path) = file else {
+            return Ok(AuthenticationConfig { issuers: issuer.into_iter().collect(), anonymous: None, file: None });
+        };
         if issuer.is_some() {
             return Err(vec!["--authentication-config and --oidc-* flags are mutually exclusive".to_owned()]);
         }
         let wrong = |why: String| vec![format!("--authentication-config {}: {why}", path.display())];
         let text = std::fs::read(&path).map_err(|error| wrong(error.to_string()))?;
-        let users = Users::parse(&text, own).map_err(|error| wrong(error.to_string()))?;
+        let users = AuthenticationConfig::parse(&text, own).map_err(|error| wrong(error.to_string()))?;
         let file = ConfigurationFile { path, text, own: own.to_owned(), anonymous: users.anonymous.clone() };
-        Ok(Users { file: Some(file), ..users })
+        Ok(AuthenticationConfig { file: Some(file), ..users })
     }
 
     fn issuer(self) -> Result<Option<Issuer>, Vec<String>> {

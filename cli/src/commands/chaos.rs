@@ -4,13 +4,16 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use http::Uri;
-use kontiki_deploy::local::{
-    chaos::{
-        load::check_address,
-        run::{self, Options},
-        scenario::SCENARIOS,
+use kontiki_deploy::{
+    local::{
+        chaos::{
+            load::check_address,
+            run::{self, Options},
+            scenario::SCENARIOS,
+        },
+        preflight,
     },
-    preflight,
+    output,
 };
 
 /// Subcommands of `kontiki chaos`.
@@ -42,7 +45,9 @@ pub struct Arguments {
 pub fn run(command: Command) -> Result<ExitCode> {
     let arguments = match command {
         Command::List => {
-            SCENARIOS.iter().for_each(|scenario| println!("{:<12} {}", scenario.name, scenario.about));
+            for scenario in SCENARIOS.iter() {
+                output::line(format_args!("{:<12} {}", scenario.name, scenario.about))?;
+            }
             return Ok(ExitCode::SUCCESS);
         }
         Command::Run(arguments) => arguments,

@@ -1,9 +1,12 @@
 //! `kontiki down`: stops and removes a local cluster.
 
 use anyhow::Result;
-use kontiki_deploy::local::{
-    down::{self, Outcome},
-    preflight,
+use kontiki_deploy::{
+    local::{
+        down::{self, Outcome},
+        preflight,
+    },
+    output,
 };
 
 /// Flags.
@@ -21,7 +24,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<()> {
     preflight::require_root()?;
     let left = down::run(&arguments.name, arguments.keep_data)?;
-    println!("{}", summary(&arguments.name, &left));
+    output::line(summary(&arguments.name, &left))?;
     Ok(())
 }
 

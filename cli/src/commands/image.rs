@@ -8,10 +8,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_deploy::local::{images, paths::Paths, provision};
+use kontiki_deploy::{
+    local::{images, paths::Paths, provision},
+    output,
+};
 use kontiki_kubelet::images::{ImageStore, Import, Progress, Source};
 
-use super::agent::image_folder;
+use kontiki_node::agent::image_directory;
 
 /// Flags.
 #[derive(clap::Args)]
@@ -44,10 +47,10 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let is_stdin = file == Path::new("-");
     ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
     let directories = match data_dir {
-        Some(directory) => vec![image_folder(&directory)],
+        Some(directory) => vec![image_directory(&directory)],
         None => {
             let paths = Paths::new(&name)?;
-            images::stores(&paths, &provision::read_shape(&paths)?)
+            images::stores(&paths, &provision::read_spec(&paths)?)
         }
     };
     let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
@@ -63,7 +66,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
         for image in &imported.images {
             let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags[..] };
             for name in names {
-                println!("{}: {name}", directory.parent().unwrap_or(directory).display());
+                output::line(format_args!("{}: {name}", directory.parent().unwrap_or(directory).display()))?;
             }
         }
     }

@@ -1,7 +1,10 @@
 //! `kontiki list`: the clusters on this machine.
 
 use anyhow::Result;
-use kontiki_deploy::local::list::{self, Entry};
+use kontiki_deploy::{
+    local::list::{self, Entry},
+    output,
+};
 
 /// Prints a table of the clusters.
 pub fn run() -> Result<()> {
@@ -11,18 +14,21 @@ pub fn run() -> Result<()> {
         return Ok(());
     }
     let width = clusters.iter().map(|cluster| cluster.name.len()).fold("NAME".len(), usize::max);
-    println!("{:width$}   {:8}   {:7}   {:6}   PORT", "NAME", "STATE", "SERVERS", "AGENTS");
+    output::line(format_args!("{:width$}   {:8}   {:7}   {:6}   PORT", "NAME", "STATE", "SERVERS", "AGENTS"))?;
     for Entry { name, state } in clusters {
         match state {
-            Ok((shape, running)) => {
+            Ok((spec, running)) => {
                 let state = match running {
                     0 => "stopped",
-                    _ if running == shape.nodes().len() => "running",
+                    _ if running == spec.nodes().len() => "running",
                     _ => "degraded",
                 };
-                println!("{name:width$}   {state:8}   {:<7}   {:<6}   {}", shape.servers, shape.agents, shape.port);
+                output::line(format_args!(
+                    "{name:width$}   {state:8}   {:<7}   {:<6}   {}",
+                    spec.servers, spec.agents, spec.port
+                ))?;
             }
-            Err(error) => println!("{name:width$}   {:8}   {error:#}", "unknown"),
+            Err(error) => output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?,
         }
     }
     Ok(())

@@ -2,13 +2,16 @@
 
 use std::{
     fs::File,
-    io::{ErrorKind, Read, Seek, SeekFrom, Write, stdout},
+    io::{ErrorKind, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_deploy::local::{paths::Paths, provision};
+use kontiki_deploy::{
+    local::{paths::Paths, provision},
+    output,
+};
 
 /// How often a file is looked at for more.
 const POLL: Duration = Duration::from_millis(200);
@@ -32,9 +35,9 @@ pub struct Arguments {
 /// Prints them, one process after the other.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let paths = Paths::new(&arguments.name)?;
-    let shape = provision::read_shape(&paths)?;
-    let Some(node) = shape.node(&arguments.node) else {
-        let names: Vec<_> = shape.nodes().into_iter().map(|node| node.name).collect();
+    let spec = provision::read_spec(&paths)?;
+    let Some(node) = spec.node(&arguments.node) else {
+        let names: Vec<_> = spec.nodes().into_iter().map(|node| node.name).collect();
         bail!("cluster {} has no node {}; it has {}", arguments.name, arguments.node, names.join(", "));
     };
     let parts: Vec<&str> =
@@ -50,13 +53,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
                 continue;
             }
             if parts.len() > 1 {
-                println!("==> {part} <==");
+                output::line(format_args!("==> {part} <=="))?;
             }
-            match stdout().write_all(&text).and_then(|()| stdout().flush()) {
-                // Whoever reads has seen enough.
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
-                written => written.context("print the log")?,
-            }
+            output::write(&text)?;
         }
         if !arguments.follow {
             return Ok(());

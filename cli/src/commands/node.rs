@@ -3,9 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use kontiki_deploy::local::{
-    faults::{self, Action},
-    node_init, preflight,
+use kontiki_deploy::{
+    local::{
+        faults::{self, Action},
+        node_init, preflight,
+    },
+    output,
 };
 
 use crate::settings;
@@ -45,13 +48,13 @@ pub struct Init {
 /// Runs as the init of a node.
 pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
-    let setting_mounts = settings::mounts_for_environment(program, |name| std::env::var_os(name));
+    let setting_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
     node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
 }
 
 /// Flags of `kontiki node`.
 #[derive(clap::Args)]
-pub struct Trouble {
+pub struct FaultArguments {
     /// Action to apply to the node
     action: NodeAction,
     /// Name of the node
@@ -82,7 +85,7 @@ enum NodeAction {
 }
 
 /// Applies the action to the node.
-pub fn run(arguments: &Trouble) -> Result<()> {
+pub fn run(arguments: &FaultArguments) -> Result<()> {
     preflight::require_root()?;
     let (action, done) = match arguments.action {
         NodeAction::Stop => (Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
@@ -95,6 +98,6 @@ pub fn run(arguments: &Trouble) -> Result<()> {
         NodeAction::Rejoin => (Action::Rejoin, "is connected again"),
     };
     faults::act(&arguments.name, &arguments.node, action)?;
-    println!("{} {done}", arguments.node);
+    output::line(format_args!("{} {done}", arguments.node))?;
     Ok(())
 }

@@ -13,7 +13,7 @@ use kontiki_apiserver::{
     addresses::ServiceNetworks,
     audit,
     auth::{front_proxy::UserHeaders, user::Anonymous},
-    server::Entrances,
+    server::ListenOptions,
 };
 use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
 use kontiki_node::{
@@ -247,11 +247,7 @@ fn api_server_options(arguments: &Arguments, flags: BTreeMap<String, String>) ->
     let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
     Ok(api_server::Options {
         name: arguments.name.clone(),
-        entrances: Entrances {
-            address: advertise,
-            handover: arguments.handover_socket.clone(),
-            components: Vec::new(),
-        },
+        entrances: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
         advertise,
         service_networks,
         client_ca: Some(arguments.client_ca_file.clone()),
@@ -267,7 +263,7 @@ fn api_server_options(arguments: &Arguments, flags: BTreeMap<String, String>) ->
         front_proxy: arguments.requestheader_client_ca_file.clone().map(|authority| (authority, names, headers)),
         audit: arguments.audit_policy_file.clone().map(|policy| Audit {
             policy,
-            place: arguments.audit_log_path.clone().map(audit::Place::new),
+            place: arguments.audit_log_path.clone().map(audit::FileSettings::new),
             webhook,
         }),
         encryption: arguments

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use kontiki_deploy::output;
 use kontiki_store::{Options, backup};
 
 /// What to do.
@@ -79,13 +80,16 @@ pub fn run(arguments: Arguments) -> Result<()> {
         Command::Save(save) => {
             let client = backup::Client { endpoint: save.endpoint, cacert: save.cacert, identity: save.cert.zip(save.key) };
             super::runtime()?.block_on(client.save(&save.file)).context("save a snapshot")?;
-            println!("Snapshot saved at {}", save.file.display());
+            output::line(format_args!("Snapshot saved at {}", save.file.display()))?;
             Ok(())
         }
         Command::Restore(restore) => self::restore(restore),
         Command::Status { file, skip_hash_check } => {
             let found = backup::status(&file, skip_hash_check).with_context(|| format!("inspect {}", file.display()))?;
-            println!("{:x}, {}, {}, {}, {}", found.hash, found.revision, found.total_keys, found.total_size, found.version);
+            output::line(format_args!(
+                "{:x}, {}, {}, {}, {}",
+                found.hash, found.revision, found.total_keys, found.total_size, found.version
+            ))?;
             Ok(())
         }
     }
@@ -105,6 +109,11 @@ fn restore(arguments: Restore) -> Result<()> {
     let how = backup::RestoreOptions { skip_hash_check: arguments.skip_hash_check, bump_revision: arguments.bump_revision };
     let begin =
         backup::restore(&arguments.file, how, &options).with_context(|| format!("restore {}", arguments.file.display()))?;
-    println!("restored member {:x} of cluster {:x} in {}", begin.member_id, begin.cluster_id, options.data_dir.display());
+    output::line(format_args!(
+        "restored member {:x} of cluster {:x} in {}",
+        begin.member_id,
+        begin.cluster_id,
+        options.data_dir.display()
+    ))?;
     Ok(())
 }

@@ -3,7 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use kontiki_deploy::local::{diagnosis, preflight, status};
+use kontiki_deploy::{
+    local::{diagnosis, preflight, status},
+    output,
+};
 
 /// Flags.
 #[derive(clap::Args)]
@@ -18,10 +21,10 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     preflight::require_root()?;
     let report = diagnosis::diagnose(&status::observe(&arguments.name)?);
     for line in &report.lines {
-        println!("{line}");
+        output::line(line)?;
     }
     for line in &report.advice {
-        println!("  * {line}");
+        output::line(format_args!("  * {line}"))?;
     }
     Ok(if report.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

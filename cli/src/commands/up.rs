@@ -11,14 +11,15 @@ use std::{
 use anyhow::{Context, Result};
 use clap::builder::BoolishValueParser;
 use kontiki_deploy::{
-    kind_config::{self, Wanted, yaml},
+    kind_config::{self, KindCluster, yaml},
     local::{
         paths::Paths,
         preflight,
         provision::{RegistrySources, inputs},
         up,
     },
-    shape::{IpFamily, Request, Shape},
+    output,
+    spec::{ClusterSpec, IpFamily, Request},
 };
 
 /// Flags. For an existing cluster, a flag that is not given has the value that the cluster was created with.
@@ -70,17 +71,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     preflight::check()?;
     let name = arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
-    let shape = inputs::resolve(&Paths::new(name)?, request(arguments, file.as_ref()), &registries)?;
-    for note in inputs::create_host_paths(&shape)? {
+    let spec = inputs::resolve(&Paths::new(name)?, request(arguments, file.as_ref()), &registries)?;
+    for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
-    up::run(&shape, Some(&registries))?;
-    print_allocated_ports(&shape);
+    up::run(&spec, Some(&registries))?;
+    print_allocated_ports(&spec);
     Ok(())
 }
 
 /// Reads and validates a kind configuration, and prints its notes.
-fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<Wanted> {
+fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<KindCluster> {
     let (name, contents) = if path == Path::new("-") {
         let mut contents = Vec::new();
         ("standard input".to_owned(), std::io::stdin().read_to_end(&mut contents).map(|_| contents))
@@ -102,8 +103,8 @@ fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<Wanted> 
 }
 
 /// A flag overrides the file.
-fn request(arguments: &Arguments, file: Option<&Wanted>) -> Request {
-    let file = file.map(Wanted::request).unwrap_or_default();
+fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
+    let file = file.map(KindCluster::request).unwrap_or_default();
     Request {
         servers: arguments.servers.or(file.servers),
         agents: arguments.agents.or(file.agents),
@@ -114,11 +115,15 @@ fn request(arguments: &Arguments, file: Option<&Wanted>) -> Request {
     }
 }
 
-fn print_allocated_ports(shape: &Shape) {
-    for (node, extras) in &shape.extras {
+fn print_allocated_ports(spec: &ClusterSpec) {
+    for (node, extras) in &spec.extras {
         for port in extras.ports.iter().filter(|port| port.any_host_port) {
             let protocol = if port.udp { "udp" } else { "tcp" };
-            println!("port {}/{protocol} of {node} is at {}", port.node, SocketAddr::new(port.listen, port.host));
+            output::line(format_args!(
+                "port {}/{protocol} of {node} is at {}",
+                port.node,
+                SocketAddr::new(port.listen, port.host)
+            ))?;
         }
     }
 }

@@ -18,7 +18,7 @@ use kontiki_api::resources::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS, Resource
 use kontiki_client::{
     DeleteOptions, Error, Patch, PropagationPolicy,
     events::EventType,
-    follow,
+    list_watch,
     reflector::{ObjectKey, ReflectorOptions},
 };
 use parking_lot::Mutex;
@@ -154,7 +154,7 @@ impl Collector {
             let (sender, synced) = watch::channel(false);
             let sink = GraphSink::new(Arc::downgrade(self), kind, sender);
             let token = cancel.child_token();
-            follow::start(self.context.client().clone(), kind, ReflectorOptions::default(), sink, token.clone());
+            list_watch::start(self.context.client().clone(), kind, ReflectorOptions::default(), sink, token.clone());
             self.monitors.lock().insert(kind, Monitor { synced, token });
             any = true;
         }

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, sync::Weak};
 
 use kontiki_api::resources::ResourceKey;
-use kontiki_client::{follow::Sink, metadata};
+use kontiki_client::{list_watch::Sink, metadata};
 use tokio::sync::watch;
 
 use super::Collector;

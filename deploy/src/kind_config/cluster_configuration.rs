@@ -6,16 +6,16 @@ use kontiki_api::names;
 use serde_json::Value;
 
 use super::{
-    Translated, Wanted, extra_args, features, networking,
+    KindCluster, Translated, extra_args, features, networking,
     patches::{CLUSTER, KUBE_PROXY},
     report::Report,
     yaml,
 };
-use crate::shape::Role;
+use crate::spec::Role;
 
 const NO_IMAGES: &str = "the control plane is part of this binary";
 
-pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut Wanted, report: &mut Report) {
+pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
     // First, because flags are compared with the DNS domain.
     for (name, value) in report.fields(&format!("{CLUSTER} networking"), &document["networking"]) {
         let (field, value) = (format!("{CLUSTER} networking.{name}"), yaml::text(value));
@@ -60,7 +60,7 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut Wanted, re
 }
 
 /// One of `apiServer`, `controllerManager` and `scheduler`.
-fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut Wanted, report: &mut Report) {
+fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
     let prefix = format!("{CLUSTER} {component}");
     for (name, value) in report.fields(&prefix, fields) {
         let field = format!("{prefix}.{name}");
@@ -88,7 +88,7 @@ fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut
     }
 }
 
-fn add_san(field: &str, san: &str, wanted: &mut Wanted, report: &mut Report) {
+fn add_san(field: &str, san: &str, wanted: &mut KindCluster, report: &mut Report) {
     let san = san.to_lowercase();
     if san.parse::<IpAddr>().is_ok() || names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty() {
         wanted.settings.cert_sans.insert(san);

@@ -12,7 +12,7 @@ use super::{
     report::Report,
     yaml,
 };
-use crate::shape::{Mount, host_path};
+use crate::spec::{Mount, host_path};
 
 const FIELD: &str = "containerdConfigPatches";
 /// Names of the CRI plugin in versions 1, 2 and 3 of containerd's configuration.

@@ -8,7 +8,7 @@ use kontiki_kubelet::configuration::span;
 use serde_json::Value;
 
 use super::{Translated, features, report::Report, yaml};
-use crate::shape::{Settings, host_path};
+use crate::spec::{Settings, host_path};
 
 /// Flags of kube-apiserver that `kontiki server` has too.
 const API_SERVER: &str = "\

@@ -6,7 +6,7 @@ use kontiki_kubelet::configuration::Configuration;
 use serde_json::{Map, Value, json};
 
 use super::{features, patches::KUBELET, registration, report::Report, yaml};
-use crate::shape::{self, Extras, Settings, host_path};
+use crate::spec::{self, Extras, Settings, host_path};
 
 /// How the value of a flag is written as a field.
 #[derive(Clone, Copy)]
@@ -154,6 +154,6 @@ fn without_effect(name: &str) -> Option<&'static str> {
 
 /// Validates the `kubelet.yaml` that a node with these overrides would get.
 fn check(overrides: &Map<String, Value>) -> anyhow::Result<()> {
-    Configuration::parse(&shape::kubelet::render(overrides, Path::new("/manifests"))?)?;
+    Configuration::parse(&spec::kubelet::render(overrides, Path::new("/manifests"))?)?;
     Ok(())
 }

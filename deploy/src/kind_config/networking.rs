@@ -3,16 +3,16 @@
 use kontiki_api::{cidr::Cidr, names};
 
 use super::{
-    Wanted,
+    KindCluster,
     file::{Networking, items},
     report::Report,
     yaml,
 };
-use crate::shape::{IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
+use crate::spec::{IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
 
 pub const BUILT_IN_PROXY: &str = "the built-in Service proxy cannot be switched off; it implements Services with nftables";
 
-pub fn translate(networking: &Networking, wanted: &mut Wanted, report: &mut Report) {
+pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut Report) {
     fn given(value: &Option<String>) -> Option<&str> {
         value.as_deref().filter(|value| !value.is_empty())
     }
@@ -66,7 +66,7 @@ pub fn proxy_mode(field: &str, mode: &str, report: &mut Report) {
 }
 
 /// Sets the CIDRs of a `field` whose name ends with `podSubnet` or `serviceSubnet`. A family that is not listed keeps its CIDR.
-pub fn set_subnet(field: &str, list: &str, wanted: &mut Wanted, report: &mut Report) {
+pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mut Report) {
     let settings = &mut wanted.settings;
     let (v4, v6) = if field.ends_with("podSubnet") {
         (&mut settings.pod_cidr, &mut settings.pod_cidr_v6)
@@ -88,7 +88,7 @@ pub fn set_subnet(field: &str, list: &str, wanted: &mut Wanted, report: &mut Rep
 }
 
 /// Checks the final subnets: they are large enough, and overlap neither each other nor a reserved range.
-pub fn validate(wanted: &Wanted, report: &mut Report) {
+pub fn validate(wanted: &KindCluster, report: &mut Report) {
     let settings = &wanted.settings;
     let nodes = u32::from(wanted.servers) + u32::from(wanted.agents);
     let families = [

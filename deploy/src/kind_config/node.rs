@@ -12,7 +12,7 @@ use super::{
     file::{ExtraMount, ExtraPort, Node, items},
     report::Report,
 };
-use crate::shape::{Extras, Mount, PortMapping};
+use crate::spec::{Extras, Mount, PortMapping};
 
 pub fn translate(node: Node, field: &str, report: &mut Report) -> Extras {
     report.unknown_fields(&format!("{field}."), &node.others);

@@ -4,7 +4,7 @@ use kontiki_api::names;
 use serde_json::{Value, json};
 
 use super::{features, kubelet, networking::BUILT_IN_PROXY, node, report::Report, yaml};
-use crate::shape::{API_PORT, Extras};
+use crate::spec::{API_PORT, Extras};
 
 const NO_KUBEADM: &str = "nodes are not set up by kubeadm";
 

@@ -15,7 +15,7 @@ use super::{
     report::Report,
     yaml,
 };
-use crate::shape::{Mount, host_path};
+use crate::spec::{Mount, host_path};
 
 /// Adds the credentials of a Docker configuration that is mounted where the kubelet of kind reads it.
 pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Report) {

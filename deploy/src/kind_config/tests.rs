@@ -5,15 +5,15 @@ use std::{fs, net::Ipv4Addr, path::Path};
 use serde_json::json;
 
 use super::*;
-use crate::shape::{Mount, PortMapping, Shape};
+use crate::spec::{ClusterSpec, Mount, PortMapping};
 
 const HEAD: &str = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n";
 
-fn parsed(body: &str) -> Wanted {
+fn parsed(body: &str) -> KindCluster {
     parse(&format!("{HEAD}{body}")).unwrap()
 }
 
-fn shape(body: &str) -> Shape {
+fn spec(body: &str) -> ClusterSpec {
     parsed(body).request().complete("c", None)
 }
 
@@ -58,7 +58,7 @@ nodes:
     let extras = BTreeMap::from([("agent-1".to_owned(), extras)]);
     assert_eq!(
         wanted,
-        Wanted { name: Some("demo".into()), servers: 1, agents: 1, port: Some(7443), extras, ..Wanted::default() }
+        KindCluster { name: Some("demo".into()), servers: 1, agents: 1, port: Some(7443), extras, ..KindCluster::default() }
     );
 }
 
@@ -76,7 +76,7 @@ fn keys_without_content_and_settings_that_hold_change_nothing() {
         ),
         &cluster_patch("kind: InitConfiguration\nnodeRegistration:\n  kubeletExtraArgs:\n"),
     ] {
-        assert_eq!(parsed(body), Wanted { servers: 1, ..Wanted::default() }, "{body}");
+        assert_eq!(parsed(body), KindCluster { servers: 1, ..KindCluster::default() }, "{body}");
     }
 }
 
@@ -91,7 +91,10 @@ fn the_way_a_file_is_saved_makes_no_difference() {
         clean.replace("- *worker", "- <<: *worker"),
     ];
     for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
-        assert_eq!(parse(&yaml::decode(&bytes).unwrap()).unwrap(), Wanted { servers: 1, agents: 2, ..Wanted::default() });
+        assert_eq!(
+            parse(&yaml::decode(&bytes).unwrap()).unwrap(),
+            KindCluster { servers: 1, agents: 2, ..KindCluster::default() }
+        );
     }
     assert!(parse("# nothing\n").unwrap_err().to_string().contains("empty"));
     assert!(parse(&format!("{clean}---\n{clean}")).unwrap_err().to_string().contains("several"));
@@ -117,15 +120,15 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
         "kubeadmConfigPatches: {cluster}\nnodes:\n- {{role: worker, kubeadmConfigPatches: {worker}}}\n\
          - {{labels: {{own: x}}, kubeadmConfigPatches: {first}}}\n- role: control-plane\n"
     );
-    let shape = shape(&body);
+    let spec = spec(&body);
     let summary = |name: &str| {
-        let extras = shape.extras(name);
-        json!([extras.labels, shape.taints(&shape.node(name).unwrap()), extras.kubelet["maxPods"]])
+        let extras = spec.extras(name);
+        json!([extras.labels, spec.taints(&spec.node(name).unwrap()), extras.kubelet["maxPods"]])
     };
     assert_eq!(summary("server-1"), json!([{ "a": "1", "b": "", "own": "x" }, [], 60]));
     assert_eq!(summary("server-2"), json!([{ "joined": "yes" }, ["node-role.kubernetes.io/control-plane=:NoSchedule"], 60]));
     assert_eq!(summary("agent-1"), json!([{ "joined": "yes" }, ["a=b:NoSchedule", "gpu=:NoExecute"], 7]));
-    let file = crate::shape::kubelet::render(&shape.extras("agent-1").kubelet, Path::new("/m")).unwrap();
+    let file = crate::spec::kubelet::render(&spec.extras("agent-1").kubelet, Path::new("/m")).unwrap();
     let file: Value = serde_norway::from_str(&file).unwrap();
     assert_eq!(file["systemReserved"], json!({ "cpu": "1", "memory": "1Gi" }));
     assert_eq!([&file["evictionHard"]["memory.available"], &file["evictionHard"]["nodefs.available"]], ["1Gi", "0%"]);
@@ -135,10 +138,10 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
 #[test]
 fn subnets_move_the_cluster_dns_and_the_api_service() {
     let patch = cluster_patch("kind: ClusterConfiguration\nnetworking: {serviceSubnet: 172.30.0.0/20, dnsDomain: dev.test}");
-    let shape = shape(&format!("networking: {{ipFamily: dual, podSubnet: '192.168.0.0/16, fd00:1::/56'}}\n{patch}"));
-    assert_eq!([shape.pod_cidrs(), shape.service_cidrs()], ["192.168.0.0/16,fd00:1::/56", "172.30.0.0/20,fd00:10:96::/112"]);
-    assert_eq!([shape.kubernetes_service(), shape.cluster_dns()], [Ipv4Addr::new(172, 30, 0, 1), Ipv4Addr::new(172, 30, 0, 10)]);
-    assert_eq!(shape.settings.dns_domain, "dev.test");
+    let spec = spec(&format!("networking: {{ipFamily: dual, podSubnet: '192.168.0.0/16, fd00:1::/56'}}\n{patch}"));
+    assert_eq!([spec.pod_cidrs(), spec.service_cidrs()], ["192.168.0.0/16,fd00:1::/56", "172.30.0.0/20,fd00:10:96::/112"]);
+    assert_eq!([spec.kubernetes_service(), spec.cluster_dns()], [Ipv4Addr::new(172, 30, 0, 1), Ipv4Addr::new(172, 30, 0, 10)]);
+    assert_eq!(spec.settings.dns_domain, "dev.test");
 }
 
 #[test]

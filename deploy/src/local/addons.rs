@@ -6,12 +6,12 @@ use kontiki_client::{ListParams, Patch};
 use serde_json::{Value, json};
 
 use super::{forwarder::services, link, paths::Paths};
-use crate::shape::Shape;
+use crate::spec::ClusterSpec;
 
 /// Creates the objects and labels that are missing.
-pub(super) fn apply(paths: &Paths, shape: &Shape) -> Result<()> {
-    label_nodes(paths, shape)?;
-    create_storage_class(paths, shape)
+pub(super) fn apply(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    label_nodes(paths, spec)?;
+    create_storage_class(paths, spec)
 }
 
 /// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own node.
@@ -33,13 +33,13 @@ pub(super) fn needs_administrator(label: &str) -> bool {
 }
 
 /// Adds the labels that kubelets cannot register with. A value that the user has changed since is kept.
-fn label_nodes(paths: &Paths, shape: &Shape) -> Result<()> {
-    let (client, shape) = (services::client(paths, shape)?, shape.clone());
+fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    let (client, spec) = (services::client(paths, spec)?, spec.clone());
     let labelled = link::inside(&paths.link(), async move |_| {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
             let metadata = &object["metadata"];
-            let Some(node) = metadata["name"].as_str().and_then(|name| shape.node(name)) else { continue };
-            let mut missing = shape.labels(&node);
+            let Some(node) = metadata["name"].as_str().and_then(|name| spec.node(name)) else { continue };
+            let mut missing = spec.labels(&node);
             missing.retain(|key, _| needs_administrator(key) && metadata["labels"].get(key).is_none());
             if !missing.is_empty() {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": missing } }));
@@ -53,8 +53,8 @@ fn label_nodes(paths: &Paths, shape: &Shape) -> Result<()> {
 
 /// Claims get folders of their pod's node where the cluster has no class of storage yet, as in kind and minikube, whose
 /// default class has the same name.
-fn create_storage_class(paths: &Paths, shape: &Shape) -> Result<()> {
-    let client = services::client(paths, shape)?;
+fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    let client = services::client(paths, spec)?;
     let class = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",

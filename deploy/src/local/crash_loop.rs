@@ -18,7 +18,7 @@ use nix::libc::{SIGKILL, SIGTERM};
 use super::paths::Paths;
 use crate::{
     files::{PUBLIC, remove_if_exists, write_atomically},
-    shape::Shape,
+    spec::ClusterSpec,
 };
 
 /// First and longest delay before a restart. The longest also bounds how late `up` learns of a crash loop.
@@ -70,13 +70,13 @@ pub(super) fn report(paths: &Paths, node: &str, process: &str, error: &str) -> R
 }
 
 /// Removes the reports: their cause may have been fixed since.
-pub(super) fn clear(paths: &Paths, shape: &Shape) -> Result<()> {
-    shape.nodes().iter().try_for_each(|node| remove_if_exists(&paths.crash_loop(&node.name)))
+pub(super) fn clear(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    spec.nodes().iter().try_for_each(|node| remove_if_exists(&paths.crash_loop(&node.name)))
 }
 
 /// Fails with the first report.
-pub(super) fn check(paths: &Paths, shape: &Shape) -> Result<()> {
-    match shape.nodes().iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
+pub(super) fn check(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+    match spec.nodes().iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
         Some(report) => bail!(report),
         None => Ok(()),
     }

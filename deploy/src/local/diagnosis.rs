@@ -2,7 +2,7 @@
 //!
 //! Takes the state that [`super::status`] collected and returns the lines of `kontiki status`, most severe first.
 
-use crate::shape::{Node, Role};
+use crate::spec::{Node, Role};
 
 /// Most lines about pods: the rest is counted.
 const PODS_MAX: usize = 3;

@@ -50,7 +50,7 @@ fn remove(paths: &Paths, keep_data: bool) -> Result<Outcome> {
     cgroup::remove_cluster(paths)?;
     link::remove(&paths.link())?;
     node_root::clean_host(paths);
-    let context = provision::read_shape(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |shape| shape.context());
+    let context = provision::read_spec(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |spec| spec.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
     match (exists, keep_data) {
         (false, _) => Ok(Outcome::NotFound),
@@ -114,14 +114,14 @@ mod tests {
     use nix::fcntl::{Flock, FlockArg};
 
     use super::*;
-    use crate::shape::Shape;
+    use crate::spec::ClusterSpec;
 
     #[test]
     fn all_of_a_cluster_goes_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
         let paths = Paths::below(folder.path(), "c").unwrap();
-        let shape = Shape::new("c", 1, 0, 1);
-        provision::provision(&paths, &shape, None, &lock::take(&paths).unwrap()).unwrap();
+        let spec = ClusterSpec::new("c", 1, 0, 1);
+        provision::provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
         let mine = paths.root().join("notes");
         for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.made_places(), mine.clone()] {
             fs::write(file, "x").unwrap();

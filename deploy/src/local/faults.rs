@@ -19,7 +19,7 @@ use nix::{
 };
 
 use super::{cgroup::Cgroup, grace_period, link::INTERFACE, name_conflict, paths::Paths, provision};
-use crate::{files::remove_if_exists, shape::Node};
+use crate::{files::remove_if_exists, spec::Node};
 
 /// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -51,9 +51,9 @@ pub enum Action {
 /// Does it.
 pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
     let paths = Paths::new(cluster)?;
-    let shape = provision::read_shape(&paths)?;
-    let Some(node) = shape.node(node) else {
-        let names: Vec<_> = shape.nodes().into_iter().map(|node| node.name).collect();
+    let spec = provision::read_spec(&paths)?;
+    let Some(node) = spec.node(node) else {
+        let names: Vec<_> = spec.nodes().into_iter().map(|node| node.name).collect();
         bail!("cluster {cluster} has no node {node}; it has {}", names.join(", "));
     };
     name_conflict::check(&paths)?;

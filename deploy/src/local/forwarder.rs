@@ -30,7 +30,7 @@ use crate::{
         probe::Probe,
         services::{ForwardedPort, ForwardedPorts, Protocol},
     },
-    shape::{API_PORT, Node, Role, Shape},
+    spec::{API_PORT, ClusterSpec, Node, Role},
 };
 
 mod datagrams;
@@ -103,12 +103,12 @@ pub struct Listeners {
 }
 
 /// Binds the API's port and the ports that are mapped to single nodes. Fails if one is in use.
-pub fn listen(shape: &Shape) -> Result<Listeners> {
-    let address = SocketAddr::from((shape.settings.api_address, shape.port));
+pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
+    let address = SocketAddr::from((spec.settings.api_address, spec.port));
     let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
     let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
-    for node in shape.nodes() {
-        for port in shape.extras(&node.name).ports {
+    for node in spec.nodes() {
+        for port in spec.extras(&node.name).ports {
             let address = SocketAddr::from((port.listen, port.host));
             let target = SocketAddr::from((node.address, port.node));
             let context = || format!("listen on {address}{} for {}", if port.udp { " (UDP)" } else { "" }, node.name);
@@ -123,23 +123,23 @@ pub fn listen(shape: &Shape) -> Result<Listeners> {
 }
 
 /// Starts forwarding.
-pub fn start(listeners: Listeners, paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Forwarder {
+pub fn start(listeners: Listeners, paths: &Paths, spec: &ClusterSpec, cancel: &CancellationToken) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
     let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
     let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
-    let (path, shape, paths, stop) = (paths.link(), shape.clone(), paths.clone(), cancel.clone());
-    let (known, places) = (entrances.clone(), Arc::new(Backends::of(&paths, &shape)));
+    let (path, spec, paths, stop) = (paths.link(), spec.clone(), paths.clone(), cancel.clone());
+    let (known, places) = (entrances.clone(), Arc::new(Backends::of(&paths, &spec)));
     let link = tokio::task::spawn_blocking(move || {
         let result = link::inside(&path, async move |_| {
-            let client = services::client(&paths, &shape)?;
-            let follow = services::watch_services(client, Range { api_port: shape.port }, entrances_sender, stop.clone());
+            let client = services::client(&paths, &spec)?;
+            let follow = services::watch_services(client, Range { api_port: spec.port }, entrances_sender, stop.clone());
             let follow = async {
                 follow.await;
                 anyhow::Ok(())
             };
             let datagrams = datagrams::serve(mapped, doors, Arc::clone(&places), known.clone(), stop.clone());
-            let connections = connect_all(&paths, &shape, &places, receiver, known, stop.clone());
+            let connections = connect_all(&paths, &spec, &places, receiver, known, stop.clone());
             tokio::try_join!(connections, datagrams, follow).map(|_| ())
         });
         if let Err(error) = result {
@@ -252,11 +252,11 @@ struct Backends {
 }
 
 impl Backends {
-    fn of(paths: &Paths, shape: &Shape) -> Self {
-        let mut nodes = shape.nodes();
+    fn of(paths: &Paths, spec: &ClusterSpec) -> Self {
+        let mut nodes = spec.nodes();
         nodes.sort_by_key(|node| node.role == Role::Server);
         let socket = |node: &Node| Some((node.address, paths.handover(&node.name)?));
-        let handover = shape.server_nodes().iter().filter_map(socket).collect();
+        let handover = spec.server_nodes().iter().filter_map(socket).collect();
         Self { nodes: nodes.iter().map(|node| node.address).collect(), handover }
     }
 
@@ -270,7 +270,7 @@ impl Backends {
 
 async fn connect_all(
     paths: &Paths,
-    shape: &Shape,
+    spec: &ClusterSpec,
     places: &Arc<Backends>,
     mut receiver: mpsc::Receiver<Accepted>,
     entrances: watch::Receiver<ForwardedPorts>,
@@ -278,7 +278,7 @@ async fn connect_all(
 ) -> Result<()> {
     let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let (ready_sender, ready) = watch::channel(Ready::default());
-    let servers: Vec<Ipv4Addr> = shape.server_nodes().iter().map(|node| node.address).collect();
+    let servers: Vec<Ipv4Addr> = spec.server_nodes().iter().map(|node| node.address).collect();
     let probes = probe_all(Probe::new(&authority)?, servers, ready_sender, cancel.clone());
     let connections = async {
         let mut turn = 0_usize;

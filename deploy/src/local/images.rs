@@ -6,16 +6,16 @@ use anyhow::{Context, Result};
 use kontiki_kubelet::images::ImageStore;
 
 use super::paths::Paths;
-use crate::shape::Shape;
+use crate::spec::ClusterSpec;
 
 /// The directory of each node's image store.
 #[must_use]
-pub fn stores(paths: &Paths, shape: &Shape) -> Vec<PathBuf> {
-    shape.nodes().iter().map(|node| paths.node(&node.name).join("agent/images")).collect()
+pub fn stores(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
+    spec.nodes().iter().map(|node| paths.node(&node.name).join("agent/images")).collect()
 }
 
 /// Makes every node keep new layers in [`Paths::layers`], which it creates. Idempotent, and safe while the nodes run.
-pub fn share_layers(paths: &Paths, shape: &Shape) -> Result<()> {
+pub fn share_layers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let share = |store: &PathBuf| ImageStore::share_layers(store, &paths.layers());
-    stores(paths, shape).iter().try_for_each(share).context("share image layers between the nodes")
+    stores(paths, spec).iter().try_for_each(share).context("share image layers between the nodes")
 }

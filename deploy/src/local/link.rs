@@ -20,7 +20,7 @@ use nix::{
 };
 use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 
-use crate::shape::{IpFamily, LINK_ADDRESS, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
+use crate::spec::{IpFamily, LINK_ADDRESS, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
 
 /// Name of the bridge in the link namespace.
 pub const BRIDGE: &str = "nodes";

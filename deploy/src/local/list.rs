@@ -9,15 +9,15 @@ use super::{
     paths::{Paths, state_root},
     provision,
 };
-use crate::shape::Shape;
+use crate::spec::ClusterSpec;
 
 /// One cluster.
 #[derive(Debug)]
 pub struct Entry {
     /// Its name.
     pub name: String,
-    /// Its shape and the number of its nodes that run, or why its shape cannot be read.
-    pub state: Result<(Shape, usize)>,
+    /// Its spec and the number of its nodes that run, or why its spec cannot be read.
+    pub state: Result<(ClusterSpec, usize)>,
 }
 
 /// All clusters, sorted by name.
@@ -28,15 +28,15 @@ pub fn clusters() -> Result<Vec<Entry>> {
         entries => entries.with_context(|| format!("read {}", root.display()))?,
     };
     let paths = entries.flatten().filter_map(|entry| Paths::below(&root, entry.file_name().to_str()?).ok());
-    let mut clusters: Vec<Entry> = paths.filter(|paths| paths.shape().exists()).map(|paths| entry(&paths)).collect();
+    let mut clusters: Vec<Entry> = paths.filter(|paths| paths.spec().exists()).map(|paths| entry(&paths)).collect();
     clusters.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(clusters)
 }
 
 fn entry(paths: &Paths) -> Entry {
-    let state = provision::read_shape(paths).map(|shape| {
-        let running = shape.nodes().iter().filter(|node| faults::running(paths, node).is_some()).count();
-        (shape, running)
+    let state = provision::read_spec(paths).map(|spec| {
+        let running = spec.nodes().iter().filter(|node| faults::running(paths, node).is_some()).count();
+        (spec, running)
     });
     Entry { name: paths.name().to_owned(), state }
 }

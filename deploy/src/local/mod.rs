@@ -1,6 +1,6 @@
 //! A highly available cluster on one machine, without a container engine.
 //!
-//! A cluster ([`crate::shape`]) runs as one supervisor process and, for each node, an init that runs the node's processes
+//! A cluster ([`crate::spec`]) runs as one supervisor process and, for each node, an init that runs the node's processes
 //! in its own namespaces. The nodes are connected in one more network namespace, the link. The host only gets listeners on
 //! 127.0.0.1.
 //!
@@ -38,5 +38,3 @@ pub mod supervisor;
 mod systemd;
 pub mod up;
 mod upgrade;
-
-use faults as trouble;

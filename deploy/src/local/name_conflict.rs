@@ -53,7 +53,7 @@ fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
 
 /// By the cluster's own files: what is left of one whose folder is gone is anybody's to remove.
 fn runs(paths: &Paths) -> bool {
-    let nodes = provision::read_shape(paths).map(|shape| shape.nodes()).unwrap_or_default();
+    let nodes = provision::read_spec(paths).map(|spec| spec.nodes()).unwrap_or_default();
     matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| faults::running(paths, node).is_some())
 }
 

@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     files::{create_directory, open_log},
-    shape::{IpFamily, Mount, Node, Shape},
+    spec::{ClusterSpec, IpFamily, Mount, Node},
 };
 
 /// How long processes may take to end when the node is stopped; pods have their own time before it.
@@ -44,7 +44,7 @@ const AGENT: &str = "agent";
 /// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
 
-/// What the init needs to know besides the cluster's shape.
+/// What the init needs to know besides the cluster's spec.
 #[derive(Debug)]
 pub struct Options {
     /// Name of the cluster.
@@ -60,7 +60,7 @@ pub struct Options {
 /// The node that this process is the init of.
 struct Machine {
     paths: Paths,
-    shape: Shape,
+    spec: ClusterSpec,
     node: Node,
     cgroup_root: Option<String>,
 }
@@ -100,9 +100,9 @@ impl Stage {
 pub fn run(options: Options) -> Result<ExitCode> {
     let Options { cluster, node, cgroup_root, setting_mounts } = options;
     let paths = Paths::new(&cluster)?;
-    let shape = provision::read_shape(&paths)?;
-    let node = shape.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
-    let machine = Machine { paths, shape, node, cgroup_root };
+    let spec = provision::read_spec(&paths)?;
+    let node = spec.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
+    let machine = Machine { paths, spec, node, cgroup_root };
     prepare(&machine, &setting_mounts)?;
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
@@ -114,16 +114,16 @@ pub fn run(options: Options) -> Result<ExitCode> {
 }
 
 fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
-    let Machine { paths, shape, node, .. } = machine;
-    link::attach(&paths.link(), &node.name, node.address, shape.ip_family)?;
+    let Machine { paths, spec, node, .. } = machine;
+    link::attach(&paths.link(), &node.name, node.address, spec.ip_family)?;
     sethostname(&node.name).context("set the host name")?;
     let enable = |setting: &str| fs::write(setting, "1").with_context(|| format!("write {setting}"));
     enable("/proc/sys/net/ipv4/ip_forward")?;
-    if shape.ip_family == IpFamily::Dual {
+    if spec.ip_family == IpFamily::Dual {
         enable("/proc/sys/net/ipv6/conf/all/forwarding")?;
     }
-    egress::prepare_node(shape)?;
-    node_root::enter(paths, shape, &node.name, setting_mounts)?;
+    egress::prepare_node(spec)?;
+    node_root::enter(paths, spec, &node.name, setting_mounts)?;
     Path::new(PROGRAM).parent().map_or(Ok(()), create_directory)?;
     symlink("/proc/self/exe", PROGRAM).with_context(|| format!("create the link {PROGRAM}"))
 }
@@ -209,11 +209,11 @@ fn start(part: &mut NodeProcess, machine: &Machine, now: Instant) {
 }
 
 fn spawn(name: &str, machine: &Machine) -> Result<Child> {
-    let Machine { paths, shape, node, cgroup_root } = machine;
+    let Machine { paths, spec, node, cgroup_root } = machine;
     let log = open_log(&paths.node_log(&node.name, name))?;
     let errors = log.try_clone().context("duplicate the log's file descriptor")?;
     let mut command = Command::new(PROGRAM);
-    egress::configure_process(shape, name, &mut command);
+    egress::configure_process(spec, name, &mut command);
     command
         .arg(name)
         .arg("--config")

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::shape::check_name;
+use crate::spec::check_name;
 
 /// Bytes that the kernel has room for in a socket's name.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -68,7 +68,7 @@ impl Paths {
     /// All that a cluster keeps in its folder, each before what it was made from.
     #[must_use]
     pub fn parts(&self) -> [PathBuf; 7] {
-        [self.nodes(), self.layers(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.shape()]
+        [self.nodes(), self.layers(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.spec()]
     }
 
     /// File that is locked while the cluster is started or removed.
@@ -77,9 +77,9 @@ impl Paths {
         self.root.with_file_name(format!(".{}.lock", self.name))
     }
 
-    /// The cluster's shape, JSON.
+    /// The cluster's spec, JSON.
     #[must_use]
-    pub fn shape(&self) -> PathBuf {
+    pub fn spec(&self) -> PathBuf {
         self.root.join("cluster.json")
     }
 

@@ -15,7 +15,7 @@ use super::{
     paths::Paths,
     provision, supervisor,
 };
-use crate::shape::{API_PORT, Node, Role};
+use crate::spec::{API_PORT, Node, Role};
 
 /// How long the API may take to tell.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -25,9 +25,9 @@ const PRESSURES: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "
 /// Looks at all of it.
 pub fn observe(cluster: &str) -> Result<Observed> {
     let paths = Paths::new(cluster)?;
-    let shape = provision::read_shape(&paths)?;
+    let spec = provision::read_spec(&paths)?;
     let supervised = supervisor::running(&paths)?.is_some();
-    let processes: Vec<(Node, Process)> = shape.nodes().into_iter().map(|node| (node.clone(), process(&paths, &node))).collect();
+    let processes: Vec<(Node, Process)> = spec.nodes().into_iter().map(|node| (node.clone(), process(&paths, &node))).collect();
     let alone = |(node, process)| ObservedNode { node, process, api_ready: false };
     if !link::is_pinned(&paths.link()) {
         return Ok(Observed {

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     files::{create_directory, open_log},
-    shape::Node,
+    spec::Node,
 };
 
 /// How often a file or a process that another process changes is looked at.
@@ -132,23 +132,23 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     // Leaves the terminal of `kontiki up`. It fails only if this process already leads a process group.
     let _ = setsid();
     cgroup::enter_as_supervisor(&paths)?;
-    let shape = provision::read_shape(&paths)?;
+    let spec = provision::read_spec(&paths)?;
     // A port that is taken is the usual obstacle: it is found before anything is made.
-    let listeners = forwarder::listen(&shape)?;
-    let (link, ip_family) = (paths.link(), shape.ip_family);
+    let listeners = forwarder::listen(&spec)?;
+    let (link, ip_family) = (paths.link(), spec.ip_family);
     tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
-    let forwarder = forwarder::start(listeners, &paths, &shape, &cancel);
-    let egress = egress::start(&paths, &shape, &cancel).await?;
+    let forwarder = forwarder::start(listeners, &paths, &spec, &cancel);
+    let egress = egress::start(&paths, &spec, &cancel).await?;
     announce()?;
     let mut nodes = tokio::task::JoinSet::new();
-    for node in shape.nodes() {
+    for node in spec.nodes() {
         nodes.spawn(run_node(paths.clone(), name.to_owned(), node, cancel.clone()));
     }
     while nodes.join_next().await.is_some() {}
     forwarder.join().await;
     egress.await.context("stop the egress services")?;
     tokio::task::spawn_blocking(move || {
-        shape.nodes().iter().try_for_each(|node| Cgroup::node(&paths, &node.name).destroy())?;
+        spec.nodes().iter().try_for_each(|node| Cgroup::node(&paths, &node.name).destroy())?;
         link::remove(&paths.link())
     })
     .await

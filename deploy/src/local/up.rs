@@ -22,8 +22,9 @@ use super::{
 };
 use crate::{
     kubeconfig::{self, Access},
+    output,
     pki::Pair,
-    shape::{API_PORT, KUBELET_PORT, Node, Shape},
+    spec::{API_PORT, ClusterSpec, KUBELET_PORT, Node},
 };
 
 /// How long a cluster may take until every server is ready.
@@ -34,58 +35,58 @@ const CONNECT_DEADLINE: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Starts the cluster, or finds it running; returns when every server is ready and every node Ready, all of this version.
-pub fn run(shape: &Shape, registries: Option<&RegistrySources>) -> Result<()> {
-    shape.validate()?;
-    node_root::check(shape)?;
-    link::check(shape.ip_family)?;
+pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<()> {
+    spec.validate()?;
+    node_root::check(spec)?;
+    link::check(spec.ip_family)?;
     egress::check_environment()?;
     let config = kubeconfig::default_path()?;
     kubeconfig::check(&config)?;
-    let paths = Paths::new(&shape.name)?;
+    let paths = Paths::new(&spec.name)?;
     let is_new = !paths.root().exists();
     let began = Instant::now();
-    let (administrator, authority) = start(&paths, shape, registries)?;
-    let summary = match wait(&paths, shape, &authority, began) {
+    let (administrator, authority) = start(&paths, spec, registries)?;
+    let summary = match wait(&paths, spec, &authority, began) {
         Ok(summary) => summary,
         // It holds no data yet, and its supervisor would keep the settings that made it fail.
-        Err(error) if is_new && crash_loop::check(&paths, shape).is_err() => {
-            return Err(match down::run(&shape.name, false) {
+        Err(error) if is_new && crash_loop::check(&paths, spec).is_err() => {
+            return Err(match down::run(&spec.name, false) {
                 Ok(_) => error,
                 Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
             });
         }
         Err(error) => return Err(error),
     };
-    let context = shape.context();
-    let server = format!("https://{}", shape.api_endpoint());
+    let context = spec.context();
+    let server = format!("https://{}", spec.api_endpoint());
     kubeconfig::merge_into(&config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })?;
     for line in summary {
-        println!("cluster {}: {line}", shape.name);
+        output::line(format_args!("cluster {}: {line}", spec.name))?;
     }
-    println!("kubectl's current context is {context} in {}", config.display());
+    output::line(format_args!("kubectl's current context is {context} in {}", config.display()))?;
     Ok(())
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
-fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result<Vec<String>> {
-    let progress = ProgressBar::new(u64::from(shape.servers)).with_finish(ProgressFinish::AndClear);
+fn wait(paths: &Paths, spec: &ClusterSpec, authority: &str, began: Instant) -> Result<Vec<String>> {
+    let progress = ProgressBar::new(u64::from(spec.servers)).with_finish(ProgressFinish::AndClear);
     progress.set_style(ProgressStyle::with_template("{msg} {pos}/{len}")?);
     progress.set_message("servers ready");
-    wait_ready(paths, shape, authority, &progress)?;
+    wait_ready(paths, spec, authority, &progress)?;
     let servers_after = began.elapsed();
-    progress.set_length(shape.nodes().len() as u64);
+    progress.set_length(spec.nodes().len() as u64);
     progress.set_position(0);
     progress.set_message("nodes Ready");
-    wait_nodes(paths, shape, &progress)?;
-    let replaced = upgrade::replace_other_nodes(paths, shape, |node| {
+    wait_nodes(paths, spec, &progress)?;
+    let replaced = upgrade::replace_other_nodes(paths, spec, |node| {
         progress.set_message(format!("upgrading {}", node.name));
-        wait_ready(paths, shape, authority, &progress)?;
-        wait_nodes(paths, shape, &progress)
+        wait_ready(paths, spec, authority, &progress)?;
+        wait_nodes(paths, spec, &progress)
     })?;
-    addons::apply(paths, shape)?;
+    addons::apply(paths, spec)?;
     let mut summary = vec![
-        format!("{} servers ready after {:.1} s", shape.servers, servers_after.as_secs_f32()),
-        format!("{} nodes Ready after {:.1} s", shape.nodes().len(), began.elapsed().as_secs_f32()),
+        format!("{} servers ready after {:.1} s", spec.servers, servers_after.as_secs_f32()),
+        format!("{} nodes Ready after {:.1} s", spec.nodes().len(), began.elapsed().as_secs_f32()),
     ];
     if replaced > 0 {
         summary.push(format!("{replaced} nodes ran another version and were restarted with this one"));
@@ -94,30 +95,30 @@ fn wait(paths: &Paths, shape: &Shape, authority: &str, began: Instant) -> Result
 }
 
 /// Writes what the nodes need and starts what goes on by itself; returns the administrator's certificate and the authority's.
-fn start(paths: &Paths, shape: &Shape, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
+fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>) -> Result<(Pair, String)> {
     let lock = lock::take(paths)?;
     name_conflict::check(paths)?;
-    let is_new = !paths.shape().exists();
-    let keys = provision::provision(paths, shape, registries, &lock)?;
-    super::images::share_layers(paths, shape)?;
-    for node in shape.nodes() {
+    let is_new = !paths.spec().exists();
+    let keys = provision::provision(paths, spec, registries, &lock)?;
+    super::images::share_layers(paths, spec)?;
+    for node in spec.nodes() {
         faults::start(paths, &node)?;
     }
-    crash_loop::clear(paths, shape)?;
+    crash_loop::clear(paths, spec)?;
     upgrade::kill_other_supervisor(paths)?;
     if supervisor::running(paths)?.is_none()
-        && let Err(error) = supervisor::start(paths, &shape.name)
+        && let Err(error) = supervisor::start(paths, &spec.name)
     {
         if is_new {
             // It never ran: the next one may have another port, or other nodes.
-            fs::remove_file(paths.shape()).with_context(|| format!("remove {}", paths.shape().display()))?;
+            fs::remove_file(paths.spec()).with_context(|| format!("remove {}", paths.spec().display()))?;
         }
         return Err(error);
     }
     Ok(keys)
 }
 
-fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &ProgressBar) -> Result<()> {
+fn wait_ready(paths: &Paths, spec: &ClusterSpec, authority: &str, progress: &ProgressBar) -> Result<()> {
     let end = Instant::now() + DEADLINE;
     // The file is there a moment before the namespace is bound to it.
     while !link::is_pinned(&paths.link()) {
@@ -127,9 +128,9 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
         std::thread::sleep(POLL);
     }
     let probe = Probe::new(authority)?;
-    let servers: Vec<_> = shape.server_nodes();
+    let servers: Vec<_> = spec.server_nodes();
     let count = servers.len();
-    let ready = poll_in_link(paths, shape, count, progress, async move || {
+    let ready = poll_in_link(paths, spec, count, progress, async move || {
         let probes = servers.iter().map(|node| probe.is_ready(SocketAddr::from((node.address, API_PORT))));
         futures::future::join_all(probes).await.into_iter().filter(|ready| *ready).count()
     })?;
@@ -144,12 +145,12 @@ fn wait_ready(paths: &Paths, shape: &Shape, authority: &str, progress: &Progress
 /// Fails as soon as a node reports a crash loop.
 fn poll_in_link(
     paths: &Paths,
-    shape: &Shape,
+    spec: &ClusterSpec,
     count: usize,
     progress: &ProgressBar,
     ready: impl AsyncFn() -> usize + Send + 'static,
 ) -> Result<usize> {
-    let (link, paths, shape, progress) = (paths.link(), paths.clone(), shape.clone(), progress.clone());
+    let (link, paths, spec, progress) = (paths.link(), paths.clone(), spec.clone(), progress.clone());
     link::inside(&link, async move |_| {
         let poll = async {
             loop {
@@ -163,7 +164,7 @@ fn poll_in_link(
         };
         let crash = async {
             loop {
-                if let Err(error) = crash_loop::check(&paths, &shape) {
+                if let Err(error) = crash_loop::check(&paths, &spec) {
                     return error;
                 }
                 tokio::time::sleep(POLL).await;
@@ -206,11 +207,11 @@ async fn has_kubelet(node: &Node) -> bool {
     matches!(tokio::time::timeout(CONNECT_DEADLINE, connect).await, Ok(Ok(_)))
 }
 
-fn wait_nodes(paths: &Paths, shape: &Shape, progress: &ProgressBar) -> Result<()> {
-    let client = services::client(paths, shape)?;
-    let nodes = shape.nodes();
+fn wait_nodes(paths: &Paths, spec: &ClusterSpec, progress: &ProgressBar) -> Result<()> {
+    let client = services::client(paths, spec)?;
+    let nodes = spec.nodes();
     let count = nodes.len();
-    let ready = poll_in_link(paths, shape, count, progress, async move || {
+    let ready = poll_in_link(paths, spec, count, progress, async move || {
         // A server that is starting may refuse the request.
         let listed = client.list::<NodeStatus>(NODES, "", &ListParams::default()).await;
         let ready = listed.map_or(0, |listed| listed.items.iter().filter(|node| node.is_ready()).count());
@@ -233,8 +234,8 @@ mod tests {
     #[test]
     fn nothing_is_made_under_a_name_that_another_folder_runs() {
         name_conflict::tests::with_name_conflict(|_, other| {
-            let shape = Shape::new(other.name(), 1, 0, 1);
-            let refused = start(other, &shape, None).map(drop).unwrap_err().to_string();
+            let spec = ClusterSpec::new(other.name(), 1, 0, 1);
+            let refused = start(other, &spec, None).map(drop).unwrap_err().to_string();
             assert!(refused.contains("is running from another state directory"), "{refused}");
             assert!(!other.root().exists());
         });

@@ -15,7 +15,7 @@ use anyhow::Result;
 use nix::sys::signal::Signal;
 
 use super::{faults, lock, paths::Paths, supervisor};
-use crate::shape::{Node, Shape};
+use crate::spec::{ClusterSpec, Node};
 
 /// How long a supervisor that was killed may still be there.
 const GONE_WITHIN: Duration = Duration::from_secs(10);
@@ -34,9 +34,9 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
 }
 
 /// Starts nodes of another build again; returns how many there were. `wait` returns once the whole cluster is ready.
-pub(super) fn replace_other_nodes(paths: &Paths, shape: &Shape, mut wait: impl FnMut(&Node) -> Result<()>) -> Result<usize> {
+pub(super) fn replace_other_nodes(paths: &Paths, spec: &ClusterSpec, mut wait: impl FnMut(&Node) -> Result<()>) -> Result<usize> {
     let mut replaced = 0;
-    for node in shape.nodes() {
+    for node in spec.nodes() {
         // Another `up` may be at it, too.
         let _lock = lock::take(paths)?;
         if faults::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {

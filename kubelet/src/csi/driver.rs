@@ -39,7 +39,7 @@ macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident($request:ty) = $method:ident;)*) => {
         $($(#[$doc])*
         pub async fn $name(&self, request: $request) -> Result<(), String> {
-            plugin::within(DEADLINE, self.node.clone().$method(request)).await.map(drop).map_err(|status| plugin::words(&status))
+            plugin::within(DEADLINE, self.node.clone().$method(request)).await.map(drop).map_err(|status| plugin::error_message(&status))
         })*
     };
 }
@@ -48,7 +48,7 @@ impl Driver {
     /// Asks the driver behind a socket for what it can, and what it calls this node.
     pub async fn meet(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
         let mut node = NodeClient::new(plugin::channel(endpoint));
-        let words = |status| plugin::words(&status);
+        let words = |status| plugin::error_message(&status);
         let info = plugin::within(MEETING_MAX, node.node_get_info(NodeGetInfoRequest {})).await.map_err(words)?;
         if info.node_id.is_empty() {
             return Err("error adding CSI driver node info: driverNodeID must not be empty".to_owned());
@@ -61,7 +61,7 @@ impl Driver {
     /// Asks again what the driver says of this node.
     pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
         let asked = plugin::within(MEETING_MAX, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
-        asked.map_err(|status| plugin::words(&status))
+        asked.map_err(|status| plugin::error_message(&status))
     }
 
     /// Whether it can do something.
@@ -72,7 +72,7 @@ impl Driver {
     /// Asks how full and how well a volume is.
     pub async fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, String> {
         let asked = plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
-        asked.map_err(|status| plugin::words(&status))
+        asked.map_err(|status| plugin::error_message(&status))
     }
 
     /// Lets a file system fill its disk. What is to follow depends on why a driver does not.

@@ -125,7 +125,7 @@ impl Csi {
                 secrets: self.secret(passage.wanted.expand_secret.as_ref()).await?,
             };
             if let Err(status) = passage.driver.expand(request).await {
-                let error = format!("Expander.NodeExpand failed to expand the volume : {}", plugin::words(&status));
+                let error = format!("Expander.NodeExpand failed to expand the volume : {}", plugin::error_message(&status));
                 let is_infeasible = matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
                 if !may_still_work(&status) {
                     growth.fail(&self.client, &error, is_infeasible).await?;

@@ -162,7 +162,7 @@ impl Csi {
             Err(status) => (!may_still_work(status)).then_some(Staging::Refused),
         };
         self.learn(&name, staging);
-        done.map_err(|status| plugin::words(&status))
+        done.map_err(|status| plugin::error_message(&status))
     }
 
     async fn publish(&self, access: &Access<'_>, pod: &Pod, passage: &MountOperation<'_>) -> Result<(), String> {

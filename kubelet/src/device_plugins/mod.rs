@@ -107,7 +107,9 @@ impl DevicePlugins {
             let request = PreStartContainerRequest { device_ids: one.devices.iter().cloned().collect() };
             let mut client = plugin.client;
             let told = plugin::within(DEADLINE, client.pre_start_container(request)).await;
-            told.map_err(|status| format!("device plugin PreStartContainer rpc failed with err: {}", plugin::words(&status)))?;
+            told.map_err(|status| {
+                format!("device plugin PreStartContainer rpc failed with err: {}", plugin::error_message(&status))
+            })?;
         }
         Ok(held.into_iter().map(|one| one.needs).collect())
     }
@@ -195,8 +197,9 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
         let request = PreferredAllocationRequest { container_requests: vec![request] };
         let mut client = plugin.client.clone();
         let answer = plugin::within(DEADLINE, client.get_preferred_allocation(request)).await;
-        let answer = answer
-            .map_err(|status| format!("device plugin GetPreferredAllocation rpc failed with err: {}", plugin::words(&status)))?;
+        let answer = answer.map_err(|status| {
+            format!("device plugin GetPreferredAllocation rpc failed with err: {}", plugin::error_message(&status))
+        })?;
         wish = answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
     }
     // A wish for what may not be had is none.
@@ -216,6 +219,6 @@ async fn needs(plugin: &Plugin, devices: &BTreeSet<String>) -> Result<ContainerA
     let request = ContainerAllocateRequest { device_ids: devices.iter().cloned().collect() };
     let mut client = plugin.client.clone();
     let answer = plugin::within(DEADLINE, client.allocate(AllocateRequest { container_requests: vec![request] })).await;
-    let answer = answer.map_err(|status| plugin::words(&status))?;
+    let answer = answer.map_err(|status| plugin::error_message(&status))?;
     answer.container_responses.into_iter().next().ok_or_else(|| "no containers return in allocation response".to_owned())
 }

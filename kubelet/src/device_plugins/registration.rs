@@ -134,7 +134,8 @@ impl DevicePlugins {
     async fn greet(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
         let options = plugin::within(DEADLINE, options(&mut client)).await;
-        let options = options.map_err(|status| format!("failed to get device plugin options: {}", plugin::words(&status)))?;
+        let options =
+            options.map_err(|status| format!("failed to get device plugin options: {}", plugin::error_message(&status)))?;
         tokio::spawn(async move {
             tokio::select! {
                 () = self.follow(resource, options, client) => {}
@@ -154,7 +155,7 @@ impl DevicePlugins {
         self.notify();
         // Some look for their devices before they say anything, for as long as that takes.
         let told = client.list_and_watch(Empty {}).await.inspect_err(|status| {
-            tracing::warn!(resource, error = plugin::words(status), "cannot list the devices of a device plugin");
+            tracing::warn!(resource, error = plugin::error_message(status), "cannot list the devices of a device plugin");
         });
         let mut devices = stream::iter(told.map(Response::into_inner)).flatten();
         let is_newest = || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);

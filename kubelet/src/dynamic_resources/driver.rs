@@ -62,7 +62,7 @@ impl Driver {
             Client::V1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
             Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
         };
-        let answer = answer.map_err(|status| format!("NodePrepareResources: {}", plugin::words(&status)))?;
+        let answer = answer.map_err(|status| format!("NodePrepareResources: {}", plugin::error_message(&status)))?;
         let device = |device: kontiki_proto::dra::v1::Device| Device {
             requests: device.request_names,
             cdi: device.cdi_device_ids,
@@ -84,7 +84,7 @@ impl Driver {
             Client::V1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
             Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
         };
-        let mut answer = answer.map_err(|status| format!("NodeUnprepareResources: {}", plugin::words(&status)))?;
+        let mut answer = answer.map_err(|status| format!("NodeUnprepareResources: {}", plugin::error_message(&status)))?;
         match answer.claims.remove(&claim.uid) {
             Some(done) if done.error.is_empty() => Ok(()),
             Some(done) => Err(format!("NodeUnprepareResources failed for ResourceClaim {}: {}", claim.name, done.error)),

@@ -69,7 +69,7 @@ pub async fn run(options: Options, cancel: CancellationToken, machine_stops: Can
         node_ips: options.node_ips.clone(),
         labels: options.labels,
         taints: options.taints,
-        root: kontiki_kubelet::folder::show(&options.data_dir.join("kubelet")),
+        root: kontiki_kubelet::root_dir::mount_at_default_path(&options.data_dir.join("kubelet")),
         logs: options.log_dir,
         capacity,
         cluster_dns: pod_nameservers(&configuration, options.cluster_dns),

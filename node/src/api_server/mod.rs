@@ -17,7 +17,7 @@ use kontiki_apiserver::{
     audit,
     auth::{
         FrontProxy,
-        certificate::{AuthorityFiles, ByName, Followed, Named, Serving},
+        certificate::{CaFiles, ReloadingTls, Serving, SniCertificate, SniResolver},
         keys::Keys,
         signer::Signer,
     },
@@ -51,7 +51,7 @@ pub async fn run(options: Options, endpoints: &[String], store_tls: &ClientFiles
 /// An API server whose files have been read.
 pub(crate) struct Prepared {
     options: Options,
-    tls: Arc<Followed>,
+    tls: Arc<ReloadingTls>,
     /// `None` with an external signer.
     keys: Option<Keys>,
     trust: Trust,
@@ -106,12 +106,13 @@ impl Options {
         });
         let front_proxy = front_proxy.transpose()?;
         let named = self.named_certificates.iter();
-        let named = named.map(|(pair, names)| anyhow::Ok(Named { identity: reloading_certificate(pair)?, names: names.clone() }));
-        let own = ByName { usual: reloading_certificate(&self.certificate)?, others: named.collect::<Result<_>>()? };
+        let named = named
+            .map(|(pair, names)| anyhow::Ok(SniCertificate { identity: reloading_certificate(pair)?, names: names.clone() }));
+        let own = SniResolver { usual: reloading_certificate(&self.certificate)?, others: named.collect::<Result<_>>()? };
         let proxies = self.front_proxy.as_ref().map(|(authority, ..)| authority.clone()).zip(front_proxy.clone());
-        let authorities = AuthorityFiles { users: self.client_ca.clone(), front_proxy: proxies };
+        let authorities = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
         let (only_tls13, cipher_suites) = (self.settings.only_tls13, self.settings.cipher_suites.clone());
-        let tls = Followed::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
+        let tls = ReloadingTls::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
             .context("configure the API server's TLS")?;
         let trust = Trust {
             client_authority: String::from_utf8(client_authority).context("client CA")?,
@@ -180,8 +181,8 @@ impl Prepared {
 pub(crate) struct Running {
     /// For in-process clients.
     pub(crate) handle: service::Handle,
-    entrances: server::Entrances,
-    tls: Arc<Followed>,
+    entrances: server::ListenOptions,
+    tls: Arc<ReloadingTls>,
     bootstrap: JoinHandle<()>,
 }
 

@@ -11,7 +11,7 @@ pub struct Options {
     /// Name of the server.
     pub name: String,
     /// The sockets that it listens on.
-    pub entrances: server::Entrances,
+    pub entrances: server::ListenOptions,
     /// The address published in the endpoints of the `kubernetes` Service.
     pub advertise: SocketAddr,
     /// Service CIDRs.
@@ -60,7 +60,7 @@ pub struct Audit {
     /// Path of the audit Policy.
     pub policy: PathBuf,
     /// The log file backend.
-    pub place: Option<audit::Place>,
+    pub place: Option<audit::FileSettings>,
     /// The webhook backend.
     pub webhook: Option<audit::webhook::Settings>,
 }

@@ -46,7 +46,7 @@ fn a_certificate_that_was_renewed_is_shown_at_the_next_handshake() {
     let address: SocketAddr = "127.0.0.1:6443".parse().unwrap();
     let options = Options {
         name: "a".to_owned(),
-        entrances: server::Entrances { address, handover: None, components: vec![] },
+        entrances: server::ListenOptions { address, handover: None, components: vec![] },
         advertise: address,
         service_networks: ServiceNetworks::parse("10.96.0.0/16", address.ip()).unwrap(),
         client_ca: Some(file("ca.crt")),

@@ -104,7 +104,7 @@ impl Attempt {
             }
             _ => format!("running PreBind plugin \"VolumeBinding\": binding volumes: {error}"),
         };
-        self.recorder.tell(report::happening(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &message));
+        self.recorder.record(report::happening(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &message));
         report::write(client, pod, report::failed(pod, &message, Timestamp::now())).await;
     }
 
@@ -142,7 +142,7 @@ impl Attempt {
         if !prepare.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");
             let why = ("BindingConditionsPending", "Scheduling");
-            self.recorder.tell(report::happening(pod, EventType::Normal, why, &note));
+            self.recorder.record(report::happening(pod, EventType::Normal, why, &note));
             self.unless_recalled(claims::ready(client, pod, &prepare)).await?;
         }
         Ok(())

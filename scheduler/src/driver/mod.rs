@@ -283,7 +283,7 @@ impl Driver {
             if !failed {
                 let meta = &pod.metadata;
                 let note = format!("Successfully assigned {}/{} to {node}", meta.namespace, meta.name);
-                recorder.tell(report::happening(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
+                recorder.record(report::happening(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
                 metrics::observe_bound(next.first.elapsed(), next.attempts);
             }
             drop(permit);
@@ -341,7 +341,7 @@ impl Driver {
             if is_called {
                 let (by, node) = (&preemptor.metadata.uid, &preemption.node);
                 let note = format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
-                self.recorder.tell(report::preempted(victim, preemptor, &note));
+                self.recorder.record(report::preempted(victim, preemptor, &note));
             }
             !is_called
         });
@@ -365,7 +365,7 @@ impl Driver {
         }
         self.queue.refused(&pod.metadata.uid, refused.plugins, Instant::now());
         let why = ("FailedScheduling", "Scheduling");
-        self.recorder.tell(report::happening(&pod, EventType::Warning, why, &refused.message));
+        self.recorder.record(report::happening(&pod, EventType::Warning, why, &refused.message));
         let mut withdrawn = Vec::new();
         let nominated = match &refused.preemption {
             Some(preemption) => {

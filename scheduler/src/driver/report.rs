@@ -8,7 +8,7 @@ use kontiki_client::{
     Client, DeleteOptions, Error, Patch,
     events::{
         EventType, ObjectReference,
-        series::{Happening, SeriesRecorder},
+        series::{SeriesEvent, SeriesRecorder},
     },
 };
 use serde_json::{Value, json};
@@ -38,19 +38,19 @@ fn reference(pod: &Pod) -> ObjectReference {
 }
 
 /// What an event says of a pod: why, and what the scheduler was doing, in one word each.
-pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> Happening {
+pub fn happening(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
         format!("{}{CUT}", &note[..note.floor_char_boundary(NOTE_MAX - CUT.len())])
     } else {
         note.to_owned()
     };
-    Happening { by: pod.scheduler().to_owned(), regarding: reference(pod), related: None, type_, reason, action, note }
+    SeriesEvent { by: pod.scheduler().to_owned(), regarding: reference(pod), related: None, type_, reason, action, note }
 }
 
 /// What an event says of a pod that makes room for another.
-pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> Happening {
+pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     let told = happening(victim, EventType::Normal, ("Preempted", "Preempting"), note);
-    Happening { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..told }
+    SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..told }
 }
 
 fn time(now: Timestamp) -> String {
@@ -139,7 +139,7 @@ pub async fn make_room(client: &Client, recorder: &SeriesRecorder, preemptor: &A
         match evict(victim).await {
             Ok(()) => {
                 let note = format!("Preempted by pod {} on node {}", preemptor.metadata.uid, preemption.node);
-                recorder.tell(preempted(victim, preemptor, &note));
+                recorder.record(preempted(victim, preemptor, &note));
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {}
             Err(error) => {

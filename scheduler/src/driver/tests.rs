@@ -382,7 +382,7 @@ async fn a_pod_that_fits_nowhere_is_told_so_once_and_how_often() {
     let recorder = SeriesRecorder::start(client, "server-1", cancel.clone());
     for _ in 0..3 {
         let why = ("FailedScheduling", "Scheduling");
-        recorder.tell(report::happening(&pod("p", json!({}), json!({})), EventType::Warning, why, &"é".repeat(1000)));
+        recorder.record(report::happening(&pod("p", json!({}), json!({})), EventType::Warning, why, &"é".repeat(1000)));
     }
     let all_are_told = async {
         while api.told.lock().len() < 2 {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use kontiki_proto::etcdserverpb as pb;
 
-use crate::check::copies;
-use crate::check::past::{self, Look, Past};
+use crate::check::convergence;
+use crate::check::historical_reads::{self, HistoricalRead, Past};
 use crate::check::watch::States;
 use crate::history::Entry;
 
@@ -20,7 +20,9 @@ pub fn all() {
 fn a_wrong_or_wrongly_refused_read_of_the_past_is_found() {
     let holding = |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
     let states = States::from([(2, holding(7)), (3, holding(7))]);
-    let passes = |revision, found| past::check(&Past { looks: vec![Look { revision, found }], compacted: 3 }, &states).is_ok();
+    let passes = |revision, found| {
+        historical_reads::check(&Past { looks: vec![HistoricalRead { revision, found }], compacted: 3 }, &states).is_ok()
+    };
     assert!(passes(3, holding(7)));
     assert!(passes(2, None), "it is compacted");
     assert!(!passes(3, holding(8)), "another value");
@@ -30,7 +32,7 @@ fn a_wrong_or_wrongly_refused_read_of_the_past_is_found() {
 
 fn a_hash_that_differs_is_partial_or_is_missing_is_found() {
     let hashed = |hash, hash_revision| Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() });
-    let passes = |third| copies::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
+    let passes = |third| convergence::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
     assert!(passes(hashed(1, 9)));
     assert!(!passes(hashed(2, 9)), "another hash");
     assert!(!passes(hashed(1, 8)), "not of everything");
@@ -38,8 +40,8 @@ fn a_hash_that_differs_is_partial_or_is_missing_is_found() {
 }
 
 fn members_that_are_behind_or_down_do_not_agree() {
-    assert_eq!(copies::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
-    assert_eq!(copies::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one is behind");
-    assert_eq!(copies::agreed(&[Some(9), None, Some(9)], 8), None, "one is down");
-    assert_eq!(copies::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all have lost what a client was told");
+    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
+    assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one is behind");
+    assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one is down");
+    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all have lost what a client was told");
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::check::past::{Look, Past};
+use crate::check::historical_reads::{HistoricalRead, Past};
 use crate::trace::Trace;
 
 /// Reads at up to this many revisions ago.
@@ -38,7 +38,7 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
                 continue;
             }
         };
-        past.lock().looks.push(Look { revision, found });
+        past.lock().looks.push(HistoricalRead { revision, found });
     }
 }
 

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::check::past::Past;
+use crate::check::historical_reads::Past;
 use crate::check::{self, linearizability};
 use crate::clock;
 use crate::disk::{Disk, Speed};
@@ -311,7 +311,7 @@ impl World {
             self.step()?;
             let living = || self.members.iter().filter(|member| member.belongs && !member.gave_up());
             let revisions: Vec<Option<i64>> = living().map(|member| Some(member.handle()?.revision())).collect();
-            let Some(highest) = check::copies::agreed(&revisions, self.history.last_revision()) else { continue };
+            let Some(highest) = check::convergence::agreed(&revisions, self.history.last_revision()) else { continue };
             if self.operator.wishes.is_empty() && living().all(|member| member.has_told(highest)) {
                 return Ok(highest);
             }
@@ -337,9 +337,9 @@ impl World {
         let deadline = self.trace.now_ms() + AGREE_MS;
         loop {
             let told = self.hashes()?;
-            let comparable = check::copies::comparable(&told, revision);
+            let comparable = check::convergence::comparable(&told, revision);
             if comparable.is_some() || self.trace.now_ms() >= deadline {
-                return check::copies::check_hashes(&told, comparable.unwrap_or(revision));
+                return check::convergence::check_hashes(&told, comparable.unwrap_or(revision));
             }
         }
     }

@@ -22,8 +22,8 @@ use x509_parser::{
 };
 
 pub use self::ciphers::accept;
-pub use self::reload::{AuthorityFiles, Followed, Serving};
-pub use self::sni::{ByName, Named};
+pub use self::reload::{CaFiles, ReloadingTls, Serving};
+pub use self::sni::{SniCertificate, SniResolver};
 use self::{ca::CaBundle, handshake::Handshake};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
 

@@ -14,7 +14,7 @@ use rustls::server::ResolvesServerCert;
 use super::{FrontProxy, Tls, TlsError, server_config};
 
 /// Where authorities stand, as PEM.
-pub struct AuthorityFiles {
+pub struct CaFiles {
     /// Who signs certificates of users, unless they are known by tokens alone.
     pub users: Option<PathBuf>,
     /// Who signs those of front proxies, and what is known of these otherwise.
@@ -32,8 +32,8 @@ pub struct Serving {
 }
 
 /// TLS as the files say it at each connection.
-pub struct Followed {
-    files: AuthorityFiles,
+pub struct ReloadingTls {
+    files: CaFiles,
     serving: Serving,
     last: Mutex<Last>,
 }
@@ -45,7 +45,7 @@ struct Last {
     tls: Tls,
 }
 
-impl AuthorityFiles {
+impl CaFiles {
     fn stamps(&self) -> [Option<Stamp>; 2] {
         [self.users.as_deref().and_then(stamp), self.front_proxy.as_ref().and_then(|(path, _)| stamp(path))]
     }
@@ -61,12 +61,12 @@ impl AuthorityFiles {
     }
 }
 
-impl Followed {
+impl ReloadingTls {
     /// Reads the files for the first time.
     ///
     /// # Errors
     /// They are not there, or are no authorities.
-    pub fn new(files: AuthorityFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
+    pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
         // What changes while it is read is read again.
         let stamps = files.stamps();
         let tls = files.tls(&serving)?;

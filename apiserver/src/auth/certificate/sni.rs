@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use kontiki_store::tls::Fresh;
+use kontiki_store::tls::ReloadingCert;
 use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -16,23 +16,23 @@ use x509_parser::{
 
 /// A certificate that is shown to some clients.
 #[derive(Debug)]
-pub struct Named {
+pub struct SniCertificate {
     /// The certificate and its key.
-    pub identity: Arc<Fresh>,
+    pub identity: Arc<ReloadingCert>,
     /// Names that it is for, `*.example.com` among them; without any, those that stand in it.
     pub names: Vec<String>,
 }
 
 /// Shows each client the certificate of the name that it asks for.
 #[derive(Debug)]
-pub struct ByName {
+pub struct SniResolver {
     /// For all other names, and for clients that ask for none.
-    pub usual: Arc<Fresh>,
+    pub usual: Arc<ReloadingCert>,
     /// Of two for the same name, the first counts.
-    pub others: Vec<Named>,
+    pub others: Vec<SniCertificate>,
 }
 
-impl ByName {
+impl SniResolver {
     fn of(&self, name: &str) -> Arc<CertifiedKey> {
         let others: Vec<_> = self.others.iter().map(|other| (other.identity.now(), &other.names)).collect();
         let star = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
@@ -48,7 +48,7 @@ impl ByName {
     }
 }
 
-impl ResolvesServerCert for ByName {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(hello.server_name().map_or_else(|| self.usual.now(), |name| self.of(name)))
     }
@@ -79,23 +79,23 @@ mod tests {
 
     use super::*;
 
-    fn identity(folder: &Path, name: &str) -> Arc<Fresh> {
+    fn identity(folder: &Path, name: &str) -> Arc<ReloadingCert> {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec![name.to_owned()]).unwrap().self_signed(&key).unwrap();
         let files = (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")));
         std::fs::write(&files.0, certificate.pem()).unwrap();
         std::fs::write(&files.1, key.serialize_pem()).unwrap();
-        Fresh::new(files.0, files.1, Arc::new(rustls::crypto::ring::default_provider())).unwrap()
+        ReloadingCert::new(files.0, files.1, Arc::new(rustls::crypto::ring::default_provider())).unwrap()
     }
 
     #[test]
     fn a_client_is_shown_the_certificate_of_the_name_that_it_calls() {
         let folder = tempfile::tempdir().unwrap();
-        let named = |name: &str, names: &[&str]| Named {
+        let named = |name: &str, names: &[&str]| SniCertificate {
             identity: identity(folder.path(), name),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let by_name = ByName {
+        let by_name = SniResolver {
             usual: identity(folder.path(), "usual.example"),
             others: vec![
                 named("public.example", &[]),

@@ -123,8 +123,7 @@ fn an_authority_that_is_added_counts_for_the_next_connection() {
     };
     write(&before.pem);
     let followed =
-        Followed::new(AuthorityFiles { users: Some(users.clone()), front_proxy: None }, serving(Arc::new(NoCertificate)))
-            .unwrap();
+        ReloadingTls::new(CaFiles { users: Some(users.clone()), front_proxy: None }, serving(Arc::new(NoCertificate))).unwrap();
     let is_known =
         |authority: &self::Authority| !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_stranger;
     assert_eq!((is_known(&before), is_known(&added)), (true, false));

@@ -60,7 +60,7 @@ pub enum ConfigError {
 
 /// Who may come, and how.
 #[derive(Clone, Debug, Default)]
-pub struct Users {
+pub struct AuthenticationConfig {
     /// Who signs users' tokens.
     pub issuers: Vec<Issuer>,
     /// Where who shows nothing is let in, if the file says so.
@@ -69,7 +69,7 @@ pub struct Users {
     pub file: Option<ConfigurationFile>,
 }
 
-impl Users {
+impl AuthenticationConfig {
     /// Reads YAML or JSON. `own` issues the tokens of service accounts, and nobody else may.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl Reader<'_> {
         }
     }
 
-    fn users(&mut self, file: File) -> Users {
+    fn users(&mut self, file: File) -> AuthenticationConfig {
         if file.jwt.len() > ISSUERS_MAX {
             self.errors.push(FieldError::forbidden("jwt", format!("must have at most {ISSUERS_MAX} items")));
         }
@@ -130,7 +130,7 @@ impl Reader<'_> {
             }
         });
         let issuers = file.jwt.into_iter().enumerate().filter_map(|(index, jwt)| self.issuer(&format!("jwt[{index}]"), jwt));
-        Users { issuers: issuers.collect(), anonymous, file: None }
+        AuthenticationConfig { issuers: issuers.collect(), anonymous, file: None }
     }
 
     fn issuer(&mut self, at: &str, jwt: Jwt) -> Option<Issuer> {
@@ -353,8 +353,8 @@ mod tests {
 
     const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
 
-    fn parse(text: &str) -> Result<Users, ConfigError> {
-        Users::parse(format!("{HEAD}{text}").as_bytes(), "https://own.example")
+    fn parse(text: &str) -> Result<AuthenticationConfig, ConfigError> {
+        AuthenticationConfig::parse(format!("{HEAD}{text}").as_bytes(), "https://own.example")
     }
 
     #[test]
@@ -414,7 +414,7 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         refused(&with(extra), &["extra[0].key", "reserved", "extra[1].key", "extra[1].valueExpression: Required"]);
         refused("jwt: [{issuer: {url: 'https://own.example', audiences: [a]}}]", &["disallowed issuers"]);
         refused("anonymous: {enabled: false, conditions: [{path: /}]}", &["anonymous.conditions"]);
-        assert!(Users::parse(b"kind: Pod", "").is_err());
+        assert!(AuthenticationConfig::parse(b"kind: Pod", "").is_err());
         assert!(parse("").unwrap().issuers.is_empty());
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
-    configuration::{ConfigError, Users},
+    configuration::{AuthenticationConfig, ConfigError},
     flags::Settings,
     issuer::Issuer,
     reload::{ConfigurationFile, Issuers},

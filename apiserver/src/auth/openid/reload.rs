@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{Issuer, OpenId, Users};
+use super::{AuthenticationConfig, Issuer, OpenId};
 use crate::{
     auth::user::Anonymous,
     metrics::reloads::{Reloads, hash},
@@ -122,7 +122,7 @@ impl Issuers {
         if text == file.text {
             return Ok(());
         }
-        let users = Users::parse(&text, &file.own).map_err(|error| error.to_string()).and_then(|users| {
+        let users = AuthenticationConfig::parse(&text, &file.own).map_err(|error| error.to_string()).and_then(|users| {
             let is_same = users.anonymous == file.anonymous;
             is_same.then_some(users).ok_or_else(|| "anonymous: Forbidden: changed from initial configuration file".to_owned())
         });

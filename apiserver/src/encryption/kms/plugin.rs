@@ -71,6 +71,6 @@ impl Plugin {
         let answer = plugin::within(self.address.timeout, call).await;
         let code = plugin::code_name(answer.as_ref().err().map_or(Code::Ok, Status::code));
         metrics.called(&self.address.name, method, &code, began.elapsed());
-        answer.map_err(|status| plugin::words(&status))
+        answer.map_err(|status| plugin::error_message(&status))
     }
 }

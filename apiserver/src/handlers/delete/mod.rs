@@ -168,7 +168,7 @@ async fn remove(
 }
 
 /// Deletes an object, or begins to, by order of the server itself: no admission is asked. Another of its name stays.
-pub async fn without_asking(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
+pub async fn without_admission(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
     let now = Timestamp::now();
     let change = |current: Value| {
         if meta::uid(&current) != object.uid() {

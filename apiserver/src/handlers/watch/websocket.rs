@@ -53,7 +53,7 @@ impl Socket {
     pub(super) fn serve(self, call: &Call, frames: mpsc::Receiver<Bytes>, accepted: &Accepted) -> Response<Body> {
         let encoding = accepted.encoding;
         let upgrade = self.upgrade;
-        call.go_on(async move {
+        call.spawn_session(async move {
             match upgrade.await {
                 Ok(connection) => send(response::socket::open(TokioIo::new(connection)).await, frames, encoding).await,
                 Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),

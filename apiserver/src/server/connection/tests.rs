@@ -27,7 +27,7 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
 fn connect_with(handle: &Handle, client: Peer, patience: Duration) -> DuplexStream {
     let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
-    let (calls, leaving) = (Turns::default(), CancellationToken::new());
+    let (calls, leaving) = (RequestExecutor::default(), CancellationToken::new());
     tokio::spawn(converse(near, Session { server, client, address: None, calls, leaving }, patience));
     far
 }

@@ -2,14 +2,13 @@
 
 mod audit_flags;
 mod auth_flags;
-mod flags;
+pub(crate) mod flags;
 mod options;
 
-use std::{process::ExitCode, sync::Arc, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
-use anyhow::{Context, Result};
-use kontiki_store::Remote;
-use prometheus_client::registry::Registry;
+use anyhow::Result;
+use kontiki_deploy::output;
 use tokio_util::sync::CancellationToken;
 
 use self::options::Choice;
@@ -28,20 +27,16 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     let flags: Vec<String> =
         arguments.flags.iter().map(|flag| if flag == "-h" { "--help".into() } else { flag.clone() }).collect();
-    let choice = Settings::new(&flags::TABLE, &flags, &variables()).and_then(|settings| {
-        if settings.is_on("help") {
-            print!("{}", flags::help());
-            return Ok(None);
+    let settings = Settings::new(&flags::TABLE, &flags, &variables());
+    match &settings {
+        Ok(settings) if settings.is_on("help") => return output::write(flags::help()).map(|()| ExitCode::SUCCESS),
+        Ok(settings) if settings.is_on("version") => {
+            return output::line(format_args!("Kubernetes {}", kontiki_api::version::GIT_VERSION)).map(|()| ExitCode::SUCCESS);
         }
-        if settings.is_on("version") {
-            println!("Kubernetes {}", kontiki_api::version::GIT_VERSION);
-            return Ok(None);
-        }
-        options::read(&settings).map(Some)
-    });
-    match choice {
-        Ok(None) => Ok(ExitCode::SUCCESS),
-        Ok(Some(choice)) => {
+        _ => {}
+    }
+    match settings.and_then(|settings| options::read(&settings)) {
+        Ok(choice) => {
             super::start_logging();
             super::server_runtime()?.block_on(serve(choice)).map(|()| ExitCode::SUCCESS)
         }
@@ -66,18 +61,15 @@ fn after(signal: CancellationToken, leaving: CancellationToken, delay: Duration)
 }
 
 async fn serve(choice: Choice) -> Result<()> {
-    let cancel = after(super::until_signal()?, choice.plan.settings.leaving.clone(), choice.shutdown_delay);
-    if choice.plan.kubelet_client.is_some() && choice.plan.kubelet_authority.is_none() {
+    let cancel = after(super::until_signal()?, choice.server.settings.leaving.clone(), choice.shutdown_delay);
+    if choice.server.kubelet_client.is_some() && choice.server.kubelet_ca.is_none() {
         tracing::warn!("without --kubelet-certificate-authority the certificates of kubelets are not verified");
     }
-    let is_given = |flag: &str| choice.plan.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
+    let is_given = |flag: &str| choice.server.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
     if is_given("audit-log-path") && !is_given("audit-policy-file") {
         tracing::warn!("without --audit-policy-file no events are written to --audit-log-path");
     }
-    let server = choice.plan.prepare()?;
-    let store = Remote::new(&choice.members, &choice.store_files).context("--etcd-servers")?;
-    let server = server.start(Arc::new(store), Registry::default(), &cancel).await?;
-    server.serve(&cancel).await
+    kontiki_node::api_server::run(choice.server, &choice.members, &choice.store_files, cancel).await
 }
 
 #[cfg(test)]

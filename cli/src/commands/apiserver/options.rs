@@ -13,20 +13,21 @@ use kontiki_apiserver::{
     Settings as Choices,
     addresses::{NodePorts, ServiceNetworks},
     audit,
-    auth::{front_proxy::UserHeaders, openid::Users, user::Anonymous},
-    authorization::Authorities,
-    server::Entrances,
+    auth::{front_proxy::UserHeaders, openid::AuthenticationConfig, user::Anonymous},
+    authorization::AuthorizationConfig,
+    server::ListenOptions,
     storage::root::Root,
 };
 use kontiki_deploy::pki::{Authority, Leaf};
+use kontiki_node::{
+    api_server::{Audit, Options, Signing},
+    files::Pair,
+};
 use kontiki_store::ClientFiles;
 
 use crate::{
-    admission,
-    api_server::{Audit, Pair, Plan, Signing},
-    authorization, choices,
+    api_flags::{admission, authorization, general, oidc, webhooks},
     flags::Settings,
-    openid, webhooks,
 };
 
 /// What a certificate of one's own is called in its folder.
@@ -44,7 +45,7 @@ const FORMER_AUTHORIZATION: [&str; 5] = [
 /// An API server, and the store that it works on.
 pub struct Choice {
     /// The server.
-    pub plan: Plan,
+    pub server: Options,
     /// URLs of the store's members.
     pub members: Vec<String>,
     /// Certificates towards them.
@@ -119,29 +120,29 @@ impl Reader<'_> {
         let (listen, advertise) = self.addresses()?;
         let service_networks = self.service_networks(advertise.ip())?;
         let certificate = self.certificate(advertise.ip(), service_networks)?;
-        let plan = Plan {
+        let server = Options {
             name: format!("apiserver-{advertise}"),
-            entrances: Entrances { address: listen, handover: None, components: Vec::new() },
+            entrances: ListenOptions { address: listen, handover: None, components: Vec::new() },
             advertise,
             service_networks,
-            client_authority: self.file("client-ca-file"),
+            client_ca: self.file("client-ca-file"),
             certificate,
             named_certificates: self.named_certificates(),
             issuer: issuer?,
             signing: signing?,
             kubelet_client,
-            kubelet_authority: self.file("kubelet-certificate-authority"),
+            kubelet_ca: self.file("kubelet-certificate-authority"),
             proxy_client,
             front_proxy,
             audit,
             encryption,
             settings: choices,
         };
-        Some(Choice { plan, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
+        Some(Choice { server, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
     }
 
     /// Who decides what users may do.
-    fn authorities(&mut self) -> Authorities {
+    fn authorities(&mut self) -> AuthorizationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         let arguments = authorization::Arguments {
             authorization_config: self.file("authorization-config"),
@@ -155,7 +156,7 @@ impl Reader<'_> {
         }
         arguments.authorities(&self.settings.list("authorization-mode")).unwrap_or_else(|mistake| {
             self.wrong(mistake);
-            Authorities::default()
+            AuthorizationConfig::default()
         })
     }
 
@@ -209,7 +210,7 @@ impl Reader<'_> {
         let socket = self.settings.text("service-account-signing-endpoint").to_owned();
         if socket.is_empty() {
             let key = self.required("service-account-signing-key-file", "it signs ServiceAccount tokens")?;
-            return Some(Signing::Here { key, others });
+            return Some(Signing::Local { key, others });
         }
         if !others.is_empty() || self.settings.is_given("service-account-signing-key-file") {
             self.wrong(
@@ -225,7 +226,7 @@ impl Reader<'_> {
                  abstract socket name"
             ));
         }
-        Some(Signing::Elsewhere(socket.into()))
+        Some(Signing::External(socket.into()))
     }
 
     /// What the flags name, or what is made where they name nothing.
@@ -257,16 +258,16 @@ impl Reader<'_> {
         Some(Audit { policy: self.file("audit-policy-file")?, place, webhook })
     }
 
-    fn audit_file(&self, log: PathBuf) -> audit::Place {
+    fn audit_file(&self, log: PathBuf) -> audit::FileSettings {
         let count = |flag: &str| u64::try_from(self.settings.number(flag)).unwrap_or(0);
-        let place = audit::Place {
+        let place = audit::FileSettings {
             path: log.clone(),
             bytes_max: count("audit-log-maxsize") << 20,
             files_max: usize::try_from(count("audit-log-maxbackup")).unwrap_or(usize::MAX),
             age_max: Duration::from_secs(count("audit-log-maxage").saturating_mul(24 * 3600)),
         };
         // Standard output is nobody's to put aside.
-        let output = || audit::Place { path: "/dev/stdout".into(), bytes_max: 0, ..place.clone() };
+        let output = || audit::FileSettings { path: "/dev/stdout".into(), bytes_max: 0, ..place.clone() };
         if log == Path::new("-") { output() } else { place }
     }
 
@@ -343,16 +344,16 @@ impl Reader<'_> {
             disable_admission_plugins: self.settings.list("disable-admission-plugins"),
             admission_control_config_file: self.file("admission-control-config-file"),
         };
-        if let Err(mistake) = self.webhooks().settle_tokens(&mut choices) {
+        if let Err(mistake) = self.webhooks().apply_tokens(&mut choices) {
             self.wrong(mistake);
         }
-        let settled = [admission.settle(&mut choices), self.limits().map_or(Ok(()), |limits| limits.settle(&mut choices))];
+        let settled = [admission.apply(&mut choices), self.limits().map_or(Ok(()), |limits| limits.apply(&mut choices))];
         self.mistakes.extend(settled.into_iter().filter_map(Result::err).flatten());
         choices
     }
 
     /// What the server does for its clients.
-    fn limits(&mut self) -> Option<choices::Arguments> {
+    fn limits(&mut self) -> Option<general::Arguments> {
         let settings = self.settings;
         let mut count = |flag: &str| self.value(u32::try_from(settings.number(flag)), flag);
         let (not_ready, unreachable) =
@@ -360,7 +361,7 @@ impl Reader<'_> {
         let watch = count("min-request-timeout");
         let ports = self.value(NodePorts::parse(settings.text("service-node-port-range")), "service-node-port-range");
         let chance = self.value(settings.text("goaway-chance").parse(), "goaway-chance");
-        Some(choices::Arguments {
+        Some(general::Arguments {
             service_node_port_range: ports?,
             default_not_ready_toleration_seconds: not_ready?,
             default_unreachable_toleration_seconds: unreachable?,
@@ -374,9 +375,9 @@ impl Reader<'_> {
     }
 
     /// Who signs the tokens of users, and who may come without one.
-    fn users(&mut self) -> Users {
+    fn users(&mut self) -> AuthenticationConfig {
         let text = |flag: &str| self.settings.text(flag).to_owned();
-        let arguments = openid::Arguments {
+        let arguments = oidc::Arguments {
             authentication_config: self.file("authentication-config"),
             oidc_issuer_url: text("oidc-issuer-url"),
             oidc_client_id: text("oidc-client-id"),
@@ -391,7 +392,7 @@ impl Reader<'_> {
         let own = self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();
         arguments.users(&own).unwrap_or_else(|mistakes| {
             self.mistakes.extend(mistakes);
-            Users::default()
+            AuthenticationConfig::default()
         })
     }
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use kontiki_deploy::output;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Before the next connection is accepted where one failed: out of descriptors, mostly.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-static TABLE: Table = Table {
+pub static TABLE: Table = Table {
     groups: &[(
         "",
         &[
@@ -47,7 +48,7 @@ static TABLE: Table = Table {
 pub fn run(arguments: &[String]) -> Result<ExitCode> {
     let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
     if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
-        print!("Usage:\n\n  etcd gateway start [flags]\n\n{}", TABLE.help());
+        output::write(format!("Usage:\n\n  etcd gateway start [flags]\n\n{}", TABLE.help()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let settings = match Settings::new(&TABLE, &flags, &BTreeMap::new()) {
@@ -61,7 +62,7 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
         let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
         let members = Members::new(&settings.list("endpoints"), settings.duration("retry-delay"));
         tracing::info!(endpoints = members.addresses.join(","), "ready to proxy client requests");
-        crate::init_daemon::ready();
+        kontiki_node::systemd::ready();
         serve(listener, members, cancel).await;
         Ok(ExitCode::SUCCESS)
     })

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use kontiki_deploy::output;
 use kontiki_store::tls::self_signed;
 use kontiki_store::{Address, ClientFiles, Relay, Remote, TlsFiles};
 
@@ -18,7 +19,7 @@ const KEEP_ALIVE: &str = "members are probed twice a second";
 const REGISTRY: &str = "the proxy does not register itself with the cluster";
 const UNCHANGED: &str = "requests are forwarded unchanged";
 
-static TABLE: Table = Table {
+pub static TABLE: Table = Table {
     groups: &[("", FLAGS)],
     former: |_| None,
     // etcd's proxy takes none; these begin like no flag.
@@ -102,7 +103,7 @@ const FLAGS: &[Flag] = &[
 pub fn run(arguments: &[String]) -> Result<ExitCode> {
     let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
     if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
-        print!("Usage:\n\n  etcd grpc-proxy start [flags]\n\n{}", TABLE.help());
+        output::write(format!("Usage:\n\n  etcd grpc-proxy start [flags]\n\n{}", TABLE.help()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let config = Settings::new(&TABLE, &flags, &BTreeMap::new());
@@ -165,7 +166,7 @@ async fn serve(config: Config) -> Result<ExitCode> {
     let relay = Relay::bind(remote.clone(), &address, config.identity.as_ref()).await;
     let relay = relay.with_context(|| format!("cannot serve on {address}"))?;
     tracing::info!(%address, endpoints = config.members.join(","), "started gRPC proxy");
-    crate::init_daemon::ready();
+    kontiki_node::systemd::ready();
     let following = async {
         if config.follow.is_zero() {
             std::future::pending::<()>().await;

@@ -3,9 +3,9 @@
 mod discovery;
 mod fail_points;
 mod file;
-mod flags;
-mod gateway;
-mod grpc_proxy;
+pub(crate) mod flags;
+pub(crate) mod gateway;
+pub(crate) mod grpc_proxy;
 mod logging;
 mod options;
 mod startup_log;
@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use kontiki_deploy::output;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options, Service};
 
@@ -50,7 +51,7 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
         _ => {}
     }
     if arguments.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help" | "-help")) {
-        print!("{}", flags::help());
+        output::write(flags::help())?;
         return Ok(ExitCode::SUCCESS);
     }
     let settings = match settings(arguments, &variables()) {
@@ -60,10 +61,10 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     if settings.is_on("version") {
         let (system, machine) =
             (std::env::consts::OS, std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64"));
-        println!("etcd Version: {}", kontiki_store::ETCD_VERSION);
-        println!("Git SHA: kontiki-{}", env!("CARGO_PKG_VERSION"));
-        println!("Go Version: none, this is Kontiki's store in Rust");
-        println!("Go OS/Arch: {system}/{machine}");
+        output::line(format_args!("etcd Version: {}", kontiki_store::ETCD_VERSION))?;
+        output::line(format_args!("Git SHA: kontiki-{}", env!("CARGO_PKG_VERSION")))?;
+        output::line("Go Version: none, this is Kontiki's store in Rust")?;
+        output::line(format_args!("Go OS/Arch: {system}/{machine}"))?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Err(mistake) = logging::start(&settings) {
@@ -147,7 +148,7 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
     let ready = async {
         if store.ready().await.is_ok() {
             tracing::info!("ready to serve client requests");
-            crate::init_daemon::ready();
+            kontiki_node::systemd::ready();
         }
         std::future::pending::<()>().await;
     };

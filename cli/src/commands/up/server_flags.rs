@@ -6,14 +6,17 @@ use anyhow::{Context, Result, anyhow};
 use clap::{Args, FromArgMatches};
 use kontiki_apiserver::{Settings, audit};
 use kontiki_deploy::{
-    kind_config::{Wanted, is_file_flag},
-    shape::{Role, host_path, node_name},
+    kind_config::{KindCluster, is_file_flag},
+    spec::{Role, host_path, node_name},
 };
 
-use crate::{admission, choices, commands::server, openid};
+use crate::{
+    api_flags::{admission, general, oidc},
+    commands::server,
+};
 
 /// Files that name further files by the node's paths are left to the server.
-pub fn validate(wanted: &Wanted) -> Result<()> {
+pub fn validate(wanted: &KindCluster) -> Result<()> {
     let flags = &wanted.settings.server_flags;
     let mounts = wanted.extras.get(&node_name(Role::Server, 1)).map(|extras| extras.mounts.as_slice()).unwrap_or_default();
     let on_host = |flag: &str| host_path(mounts, Path::new(flags.get(flag).filter(|_| is_file_flag(flag))?));
@@ -28,11 +31,11 @@ pub fn validate(wanted: &Wanted) -> Result<()> {
         anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
     })?;
     let invalid = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
-    choices::Arguments::from_arg_matches(&matches)?.settle(&mut Settings::default()).map_err(invalid)?;
+    general::Arguments::from_arg_matches(&matches)?.apply(&mut Settings::default()).map_err(invalid)?;
     let plugins = admission::Arguments { admission_control_config_file: None, ..FromArgMatches::from_arg_matches(&matches)? };
-    plugins.settle(&mut Settings::default()).map_err(invalid)?;
+    plugins.apply(&mut Settings::default()).map_err(invalid)?;
     let issuer = format!("https://kubernetes.default.svc.{}", wanted.settings.dns_domain);
-    openid::Arguments::from_arg_matches(&matches)?.users(&issuer).map_err(invalid)?;
+    oidc::Arguments::from_arg_matches(&matches)?.users(&issuer).map_err(invalid)?;
     if let Some(path) = on_host("audit-policy-file") {
         let policy = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         audit::Policy::parse(&policy).with_context(|| path.display().to_string())?;
@@ -45,7 +48,7 @@ mod tests {
     use super::*;
 
     fn validated(flag: &str, value: &str) -> Result<()> {
-        let mut wanted = Wanted::default();
+        let mut wanted = KindCluster::default();
         wanted.settings.server_flags.insert(flag.to_owned(), value.to_owned());
         validate(&wanted)
     }

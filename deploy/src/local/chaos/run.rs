@@ -30,7 +30,7 @@ use crate::{
         provision, status,
     },
     pki::Pair,
-    shape::Shape,
+    spec::ClusterSpec,
 };
 
 /// Where the objects that are written lie; it is made before and deleted after.
@@ -77,20 +77,20 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     };
     let paths = Paths::new(&options.cluster)?;
     let before = status::observe(&options.cluster)?;
-    let shape = provision::read_shape(&paths)?;
+    let spec = provision::read_spec(&paths)?;
     ensure!(
         diagnosis::diagnose(&before).healthy,
         "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
         options.cluster,
         options.cluster
     );
-    let client = client(&paths, &shape)?;
+    let client = client(&paths, &spec)?;
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
     let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
     run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
-    let done = run.steps(scenario, &shape, options.seed).and_then(|()| run.verify(runtime, &client));
+    let done = run.steps(scenario, &spec, options.seed).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
     drop(run);
     let cleaned = runtime.block_on(remove_namespace(&client));
@@ -98,11 +98,11 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
 }
 
 /// Over the port of the host, as everybody reaches the cluster.
-fn client(paths: &Paths, shape: &Shape) -> Result<Client> {
+fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     let administrator = Pair::read(&paths.pki(), "admin")?;
     let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
-    let servers = vec![format!("https://127.0.0.1:{}", shape.port)];
+    let servers = vec![format!("https://127.0.0.1:{}", spec.port)];
     let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
     Client::https(config, "kontiki-chaos").context("create an API client")
 }
@@ -129,7 +129,8 @@ async fn remove_namespace(client: &Client) -> Result<()> {
 
 impl Run<'_> {
     fn note(&self, what: &str) {
-        println!("{:7.1} s  {what}", self.load.now().as_secs_f64());
+        // Without a reader the run still has to finish, so that it reverts its faults.
+        drop(crate::output::line(format_args!("{:7.1} s  {what}", self.load.now().as_secs_f64())));
     }
 
     fn fail(&mut self, what: &str) {
@@ -141,8 +142,8 @@ impl Run<'_> {
         step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
     }
 
-    fn steps(&mut self, scenario: &Scenario, shape: &Shape, seed: u64) -> Result<()> {
-        for step in schedule(scenario, shape, seed) {
+    fn steps(&mut self, scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Result<()> {
+        for step in schedule(scenario, spec, seed) {
             let until = Instant::now() + step.calm;
             while Instant::now() < until && !self.cancel.is_cancelled() {
                 std::thread::sleep(POLL.min(until.saturating_duration_since(Instant::now())));

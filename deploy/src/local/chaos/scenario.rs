@@ -1,4 +1,4 @@
-//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's shape and a seed determine. Does no I/O.
+//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's spec and a seed determine. Does no I/O.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use crate::{
     local::faults::Action,
-    shape::{Role, Shape},
+    spec::{ClusterSpec, Role},
 };
 
 /// Shortest and longest calm before a fault, in milliseconds.
@@ -156,9 +156,9 @@ pub struct Step {
     pub nodes: Vec<String>,
 }
 
-fn targets(at: Target, shape: &Shape, rng: &mut StdRng) -> Vec<Vec<String>> {
+fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>> {
     let names = |role: Option<Role>| -> Vec<String> {
-        let nodes = shape.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
+        let nodes = spec.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
         nodes.map(|node| node.name).collect()
     };
     let one = |nodes: Vec<String>, rng: &mut StdRng| {
@@ -178,11 +178,11 @@ fn targets(at: Target, shape: &Shape, rng: &mut StdRng) -> Vec<Vec<String>> {
 
 /// The steps of a scenario: the same for the same seed. A fault with no place in this cluster is left out.
 #[must_use]
-pub fn schedule(scenario: &Scenario, shape: &Shape, seed: u64) -> Vec<Step> {
+pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut faults: Vec<(Fault, Vec<String>)> = Vec::new();
     for (fault, at) in scenario.faults {
-        faults.extend(targets(*at, shape, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
+        faults.extend(targets(*at, spec, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
     }
     faults.shuffle(&mut rng);
     let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(CALM_MS));
@@ -193,8 +193,8 @@ pub fn schedule(scenario: &Scenario, shape: &Shape, seed: u64) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn shape(servers: u8, agents: u8) -> Shape {
-        Shape::new("dev", servers, agents, 6443)
+    fn spec(servers: u8, agents: u8) -> ClusterSpec {
+        ClusterSpec::new("dev", servers, agents, 6443)
     }
 
     #[test]
@@ -205,17 +205,17 @@ mod tests {
             _ => 1,
         };
         for scenario in SCENARIOS {
-            let steps = schedule(&scenario, &shape(3, 2), 7);
-            assert_eq!(steps, schedule(&scenario, &shape(3, 2), 7), "{}", scenario.name);
+            let steps = schedule(&scenario, &spec(3, 2), 7);
+            assert_eq!(steps, schedule(&scenario, &spec(3, 2), 7), "{}", scenario.name);
             assert_eq!(steps.len(), scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(), "{}", scenario.name);
         }
-        let orders: Vec<_> = (0..5).map(|seed| schedule(&SCENARIOS[0], &shape(3, 2), seed)).collect();
+        let orders: Vec<_> = (0..5).map(|seed| schedule(&SCENARIOS[0], &spec(3, 2), seed)).collect();
         assert!(orders.iter().any(|order| *order != orders[0]), "every seed gives the same");
     }
 
     #[test]
     fn what_has_no_place_is_left_out() {
-        let steps = schedule(&SCENARIOS[0], &shape(1, 0), 1);
+        let steps = schedule(&SCENARIOS[0], &spec(1, 0), 1);
         assert_eq!(steps.len(), 4);
         assert!(steps.iter().all(|step| step.nodes == ["server-1"]), "{steps:?}");
     }

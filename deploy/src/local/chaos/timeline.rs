@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::load::{ProbeResults, Write};
 use crate::{
     local::diagnosis::{ApiState, Observed, Process},
-    shape::Role,
+    spec::Role,
 };
 
 const fn describe(process: Process) -> &'static str {
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::{
         local::diagnosis::{NodeState, ObservedNode, PodProblem},
-        shape::Node,
+        spec::Node,
     };
 
     fn well() -> Observed {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::{Context, Result};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::shape::{LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6, Shape};
+use crate::spec::{ClusterSpec, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
 
 /// The address on the link that stands for the host. It differs from [`LINK_ADDRESS`] so that ports 53 and 3128 of the
 /// host stay reachable.
@@ -38,9 +38,9 @@ pub fn is_on_link(address: IpAddr) -> bool {
 pub struct Networks(Vec<IpNet>);
 
 impl Networks {
-    /// Fails if a CIDR of the shape is invalid.
-    pub fn of(shape: &Shape) -> Result<Self> {
-        let cidrs = format!("{},{}", shape.pod_cidrs(), shape.service_cidrs());
+    /// Fails if a CIDR of the spec is invalid.
+    pub fn of(spec: &ClusterSpec) -> Result<Self> {
+        let cidrs = format!("{},{}", spec.pod_cidrs(), spec.service_cidrs());
         let parse = |cidr: &str| cidr.trim().parse::<IpNet>().with_context(|| format!("the cluster's CIDR {cidr:?}"));
         cidrs.split(',').map(|cidr| Ok(parse(cidr)?.trunc())).collect::<Result<_>>().map(Self)
     }
@@ -76,11 +76,11 @@ pub fn is_routable(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::IpFamily;
+    use crate::spec::IpFamily;
 
     #[test]
     fn loopback_and_the_clusters_own_networks_are_never_relayed() {
-        let networks = Networks::of(&Shape { ip_family: IpFamily::Dual, ..Shape::new("c", 1, 0, 1) }).unwrap();
+        let networks = Networks::of(&ClusterSpec { ip_family: IpFamily::Dual, ..ClusterSpec::new("c", 1, 0, 1) }).unwrap();
         let destination = |address: &str| networks.destination(address.parse().unwrap());
         let loopback = "127.0.0.1 127.0.0.53 0.0.0.0 0.1.2.3 :: ::1 ::ffff:127.0.0.1 ::ffff:0.0.0.0 ::127.0.0.1";
         let cluster = "10.89.0.1 10.89.0.11 10.244.3.4 10.96.0.1 ::ffff:10.96.0.1 fd00:10:89::1 fd00:10:244::1 fd00:10:96::1";

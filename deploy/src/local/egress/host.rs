@@ -10,7 +10,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 use tokio::net::TcpStream;
 
 use super::{destination::is_routable, socket_table};
-use crate::shape::LINK_PREFIX;
+use crate::spec::LINK_PREFIX;
 
 /// Used on a host that has no IPv4 address but loopback. No server binds to it, so only those on all addresses accept it.
 pub const FALLBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, LINK_PREFIX[1], LINK_PREFIX[2], 254));

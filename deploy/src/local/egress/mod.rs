@@ -32,7 +32,7 @@ use self::{
     proxy::ProxyEnvironment,
 };
 use super::paths::Paths;
-use crate::shape::{EGRESS_PORT, LINK_ADDRESS, Shape};
+use crate::spec::{ClusterSpec, EGRESS_PORT, LINK_ADDRESS};
 
 /// Validates the proxy variables of this process, which a supervisor would inherit.
 pub fn check_environment() -> Result<()> {
@@ -41,17 +41,17 @@ pub fn check_environment() -> Result<()> {
 
 /// Starts the egress services of a cluster whose link exists. The task ends after `cancel`. A failure triggers `cancel`:
 /// the supervisor's runtime waits for the forwarder's thread before the error is printed.
-pub async fn start(paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> Result<JoinHandle<()>> {
+pub async fn start(paths: &Paths, spec: &ClusterSpec, cancel: &CancellationToken) -> Result<JoinHandle<()>> {
     let cancel_on_failure = cancel.clone().drop_guard();
     let environment = ProxyEnvironment::from_process()?;
-    let networks = Networks::of(shape)?;
+    let networks = Networks::of(spec)?;
     let limits = Limits::of_process();
     let sockets = LinkSockets::new(&paths.link())?;
     let mut services = JoinSet::new();
-    proxy::start(&mut services, &sockets, paths, shape, environment, limits).await?;
-    if !shape.offline {
+    proxy::start(&mut services, &sockets, paths, spec, environment, limits).await?;
+    if !spec.offline {
         dns::start(&mut services, &sockets, limits).await?;
-        let relay = relay::start(&mut services, &sockets, paths.link(), shape.ip_family, networks, limits).await;
+        let relay = relay::start(&mut services, &sockets, paths.link(), spec.ip_family, networks, limits).await;
         relay.context("connect the cluster to the host's network (`kontiki up --offline` does without)")?;
     }
     let cancel = cancel_on_failure.disarm();
@@ -62,7 +62,7 @@ pub async fn start(paths: &Paths, shape: &Shape, cancel: &CancellationToken) -> 
 }
 
 /// Sets up egress in a node's network namespace. Called by the node's init, after the node is attached to the link.
-pub fn prepare_node(_shape: &Shape) -> Result<()> {
+pub fn prepare_node(_spec: &ClusterSpec) -> Result<()> {
     // `hostNetwork` pods bypass the forward hook; the proxy itself rejects them.
     let rule = format!("ip daddr {LINK_ADDRESS} tcp dport {EGRESS_PORT} reject with tcp reset");
     let table = format!("table ip kontiki-egress {{ chain forward {{ type filter hook forward priority -10; {rule}; }}; }}\n");
@@ -70,14 +70,14 @@ pub fn prepare_node(_shape: &Shape) -> Result<()> {
 }
 
 /// Sets the environment of a node's `server` or `agent` process, which otherwise inherits that of `kontiki up`.
-pub fn configure_process(shape: &Shape, name: &str, command: &mut Command) {
+pub fn configure_process(spec: &ClusterSpec, name: &str, command: &mut Command) {
     // The host's values are applied by the supervisor's proxy. In a node, `localhost:3128` would be the node itself.
     for variable in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
         command.env_remove(variable).env_remove(variable.to_lowercase());
     }
     let link = destination::link_networks().map(|network| network.to_string());
-    let nodes = shape.nodes().into_iter().map(|node| node.name);
-    let direct: Vec<String> = link.into_iter().chain([shape.pod_cidrs(), shape.service_cidrs()]).chain(nodes).collect();
+    let nodes = spec.nodes().into_iter().map(|node| node.name);
+    let direct: Vec<String> = link.into_iter().chain([spec.pod_cidrs(), spec.service_cidrs()]).chain(nodes).collect();
     command.env("NO_PROXY", direct.join(","));
     if name != "agent" {
         // OIDC issuers and webhooks outside the cluster are reached through the same proxy as registries.
@@ -93,14 +93,14 @@ pub fn image_proxy() -> String {
 
 /// Contents of a node's `/etc/resolv.conf`: the link's nameserver, with the host's current search domains.
 #[must_use]
-pub fn resolv_conf(shape: &Shape) -> String {
-    if shape.offline { String::new() } else { dns::ResolvConf::of_host().for_nodes() }
+pub fn resolv_conf(spec: &ClusterSpec) -> String {
+    if spec.offline { String::new() } else { dns::ResolvConf::of_host().for_nodes() }
 }
 
 /// Additional lines of a node's `/etc/hosts`.
 #[must_use]
-pub fn hosts_entries(shape: &Shape) -> String {
-    if shape.offline { String::new() } else { format!("{HOST_ADDRESS} {}\n", HOST_NAMES.join(" ")) }
+pub fn hosts_entries(spec: &ClusterSpec) -> String {
+    if spec.offline { String::new() } else { format!("{HOST_ADDRESS} {}\n", HOST_NAMES.join(" ")) }
 }
 
 #[cfg(test)]
@@ -113,7 +113,7 @@ mod tests {
     fn node_processes_do_not_inherit_the_hosts_proxy() {
         for (name, https_proxy) in [("agent", None), ("server", Some(OsStr::new("http://10.89.0.1:3128")))] {
             let mut command = Command::new("kontiki");
-            configure_process(&Shape::new("c", 1, 1, 1), name, &mut command);
+            configure_process(&ClusterSpec::new("c", 1, 1, 1), name, &mut command);
             let changes: BTreeMap<_, _> = command.get_envs().collect();
             for removed in ["HTTP_PROXY", "http_proxy", "https_proxy", "ALL_PROXY", "all_proxy", "no_proxy"] {
                 assert_eq!(changes[OsStr::new(removed)], None, "{name}: {removed}");

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::load_balancer::Range;
-use crate::{local::paths::Paths, pki::Pair, shape::Shape};
+use crate::{local::paths::Paths, pki::Pair, spec::ClusterSpec};
 
 /// How long after an address could not be written it is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -133,8 +133,8 @@ pub struct ForwardedPorts {
 }
 
 /// A client with the administrator's certificate, for use on the link's thread.
-pub fn client(paths: &Paths, shape: &Shape) -> Result<Client> {
-    client_of(paths, shape.api_servers())
+pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
+    client_of(paths, spec.api_servers())
 }
 
 /// The same, of some of the servers.

@@ -13,7 +13,7 @@ use nix::{
 };
 
 use super::set_propagation;
-use crate::shape::Mount;
+use crate::spec::Mount;
 
 /// A file or directory of the host that stays reachable whatever is mounted over it.
 pub(super) struct Source {

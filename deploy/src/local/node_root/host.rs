@@ -16,7 +16,7 @@ use super::{bind::Bind, kubelet_directory, mount_volatile, set_propagation};
 use crate::{
     files::{create_directory, open_log},
     local::paths::Paths,
-    shape::Mount,
+    spec::Mount,
 };
 
 /// Makes the node's mounts over the host's.

@@ -16,12 +16,12 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use super::{cgroup::Hierarchies, paths::Paths};
 use crate::{
     files::create_directory,
-    shape::{Mount, NodeRoot, Shape},
+    spec::{ClusterSpec, Mount, NodeRoot},
 };
 
 /// Checks that the source of every `extraMounts` entry exists.
-pub(super) fn check(shape: &Shape) -> Result<()> {
-    match shape.extras.values().flat_map(|extras| &extras.mounts).find(|mount| !mount.from.exists()) {
+pub(super) fn check(spec: &ClusterSpec) -> Result<()> {
+    match spec.extras.values().flat_map(|extras| &extras.mounts).find(|mount| !mount.from.exists()) {
         Some(mount) => bail!("{} is to be mounted at {} in a node, but does not exist", mount.from.display(), mount.to.display()),
         None => Ok(()),
     }
@@ -29,12 +29,12 @@ pub(super) fn check(shape: &Shape) -> Result<()> {
 
 /// Sets up a node's mounts. To be called by its init, in the node's mount namespace. `setting_mounts` are files of the host
 /// that settings in the environment refer to; the node sees them at the same paths.
-pub(super) fn enter(paths: &Paths, shape: &Shape, node: &str, setting_mounts: &[Mount]) -> Result<()> {
+pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mounts: &[Mount]) -> Result<()> {
     let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
     let logs = Mount { from: paths.pod_logs(node), to: "/var/log".into(), read_only: false, receives_mounts: false };
     create_directory(&logs.from)?;
-    let mounts = [vec![logs], shape.extras(node).mounts].concat();
-    match shape.node_root {
+    let mounts = [vec![logs], spec.extras(node).mounts].concat();
+    match spec.node_root {
         NodeRoot::Host => host::enter(paths, node, &mounts)?,
         NodeRoot::Private => private::enter(paths, node, &mounts, setting_mounts)?,
     }

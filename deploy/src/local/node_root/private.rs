@@ -24,7 +24,7 @@ use super::{
 use crate::{
     files::{PUBLIC, create_directory, write_atomically},
     local::paths::Paths,
-    shape::Mount,
+    spec::Mount,
 };
 
 /// Directories of the host that are lower layers in the node, where the host has them.

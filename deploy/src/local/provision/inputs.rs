@@ -1,4 +1,4 @@
-//! Turns the options of `kontiki up` into a shape, and validates it against an existing cluster before anything is written.
+//! Turns the options of `kontiki up` into a spec, and validates it against an existing cluster before anything is written.
 
 use std::{
     fs,
@@ -10,34 +10,34 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use kontiki_kubelet::configuration::Configuration;
 
-use super::{RegistrySources, read_shape, registries};
+use super::{RegistrySources, read_spec, registries};
 use crate::{
     local::{faults, paths::Paths, supervisor},
-    shape::{Request, Shape},
+    spec::{ClusterSpec, Request},
 };
 
-/// The validated shape of the cluster, with a host port for every port mapping. Writes nothing.
-pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Result<Shape> {
-    let stored = stored_shape(paths)?;
-    let mut shape = request.complete(paths.name(), stored.as_ref());
-    shape.validate()?;
+/// The validated spec of the cluster, with a host port for every port mapping. Writes nothing.
+pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Result<ClusterSpec> {
+    let stored = stored_spec(paths)?;
+    let mut spec = request.complete(paths.name(), stored.as_ref());
+    spec.validate()?;
     match stored {
         Some(stored) => {
-            check_existing(paths, &stored, &shape)?;
-            for node in shape.nodes() {
-                check_kubelet_config(paths, &shape, &node.name)?;
+            check_existing(paths, &stored, &spec)?;
+            for node in spec.nodes() {
+                check_kubelet_config(paths, &spec, &node.name)?;
                 registries::check_kept(paths, &node.name, sources)?;
             }
         }
-        None => allocate_host_ports(&mut shape)?,
+        None => allocate_host_ports(&mut spec)?,
     }
-    Ok(shape)
+    Ok(spec)
 }
 
 /// Creates the sources of mounts that do not exist, as directories, as Docker does for kind. Returns a note for each.
-pub fn create_host_paths(shape: &Shape) -> Result<Vec<String>> {
+pub fn create_host_paths(spec: &ClusterSpec) -> Result<Vec<String>> {
     let mut notes = Vec::new();
-    for path in shape.extras.values().flat_map(|extras| &extras.mounts).map(|mount| &mount.from) {
+    for path in spec.extras.values().flat_map(|extras| &extras.mounts).map(|mount| &mount.from) {
         if !path.exists() {
             fs::create_dir_all(path).with_context(|| format!("create {} for extraMounts", path.display()))?;
             notes.push(format!("created the directory {} for extraMounts", path.display()));
@@ -46,12 +46,12 @@ pub fn create_host_paths(shape: &Shape) -> Result<Vec<String>> {
     Ok(notes)
 }
 
-pub(super) fn stored_shape(paths: &Paths) -> Result<Option<Shape>> {
-    paths.shape().exists().then(|| read_shape(paths)).transpose()
+pub(super) fn stored_spec(paths: &Paths) -> Result<Option<ClusterSpec>> {
+    paths.spec().exists().then(|| read_spec(paths)).transpose()
 }
 
-/// Fails if the existing cluster cannot take the requested shape.
-pub(super) fn check_existing(paths: &Paths, stored: &Shape, requested: &Shape) -> Result<()> {
+/// Fails if the existing cluster cannot take the requested spec.
+pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &ClusterSpec) -> Result<()> {
     let (name, differences) = (&stored.name, stored.differences(requested));
     if !differences.is_empty() {
         bail!(
@@ -72,26 +72,26 @@ pub(super) fn check_existing(paths: &Paths, stored: &Shape, requested: &Shape) -
 }
 
 /// Validates a `kubelet.yaml`, which the user may have edited, as the node's agent will.
-fn check_kubelet_config(paths: &Paths, shape: &Shape, node: &str) -> Result<()> {
+fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result<()> {
     let path = paths.kubelet_config(node);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         text => text.with_context(|| format!("read {}", path.display()))?,
     };
     let configuration = Configuration::parse(&text).with_context(|| path.display().to_string())?;
-    match configuration.cluster_domain.filter(|domain| *domain != shape.settings.dns_domain) {
+    match configuration.cluster_domain.filter(|domain| *domain != spec.settings.dns_domain) {
         Some(domain) => {
-            bail!("{}: clusterDomain {domain}: the cluster's domain is {}", path.display(), shape.settings.dns_domain)
+            bail!("{}: clusterDomain {domain}: the cluster's domain is {}", path.display(), spec.settings.dns_domain)
         }
         None => Ok(()),
     }
 }
 
 /// Lets the kernel choose the host ports that the user left open.
-fn allocate_host_ports(shape: &mut Shape) -> Result<()> {
+fn allocate_host_ports(spec: &mut ClusterSpec) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
     let mut held: Vec<OwnedFd> = Vec::new();
-    for port in shape.extras.values_mut().flat_map(|extras| &mut extras.ports).filter(|port| port.any_host_port) {
+    for port in spec.extras.values_mut().flat_map(|extras| &mut extras.ports).filter(|port| port.any_host_port) {
         let any = (port.listen, 0);
         let bound = if port.udp {
             UdpSocket::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
@@ -119,11 +119,11 @@ mod tests {
         let paths = Paths::below(directory.path(), "c").unwrap();
         let file = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: [{extraPortMappings: [{containerPort: 80}]}]}";
         let resolved = |request| resolve(&paths, request, &RegistrySources::default());
-        let shape = resolved(kind_config::parse(file).unwrap().request()).unwrap();
-        assert_ne!(shape.extras["server-1"].ports[0].host, 0);
+        let spec = resolved(kind_config::parse(file).unwrap().request()).unwrap();
+        assert_ne!(spec.extras["server-1"].ports[0].host, 0);
         assert!(!paths.root().exists());
-        provision(&paths, &shape, None, &lock::take(&paths).unwrap()).unwrap();
-        assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), shape);
+        provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
+        assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), spec);
         assert!(resolved(Request { offline: Some(true), ..Request::default() }).unwrap().offline);
 
         for (path, typo) in

@@ -1,15 +1,15 @@
 //! Checks of the guarantees that must hold under any workload and any fault. Each takes observations and returns a description
 //! of the violation. The checks do not depend on members, disks or networks.
 
-pub mod copies;
+pub mod convergence;
+pub mod historical_reads;
+pub mod indeterminate;
 pub mod leases;
 pub mod linearizability;
 pub mod model;
-pub mod past;
-pub mod unanswered;
 pub mod watch;
 
-use self::past::Past;
+use self::historical_reads::Past;
 use self::watch::{Truth, Watched};
 
 /// Checks watchers of all keys and of one, each by itself and against each other, and reads of the past against them.
@@ -22,6 +22,6 @@ pub fn heard(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<
     }
     of_one_key.iter().try_for_each(|watched| watch::check_one_key(watched, &truth))?;
     let states = watch::check_history(&truth, &told, past.compacted)?;
-    past::check(past, &states)?;
+    historical_reads::check(past, &states)?;
     Ok(truth)
 }

@@ -32,10 +32,10 @@ fn what_kubeadm_says_is_understood() {
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
     assert_eq!((plan.entrances.address, plan.advertise), ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap()));
     assert_eq!(plan.service_networks.first.address(1).to_string(), "10.96.0.1");
-    let Signing::Here { key, others } = plan.signing else { panic!("this server has the key") };
+    let Signing::Local { key, others } = plan.signing else { panic!("this server has the key") };
     assert_eq!((key.as_path(), others.as_slice()), (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..]));
     assert_eq!(plan.front_proxy.unwrap().1, ["front-proxy-client"]);
-    assert!(plan.kubelet_authority.is_none() && plan.audit.is_none());
+    assert!(plan.kubelet_ca.is_none() && plan.audit.is_none());
     assert_eq!(plan.settings.anonymous, Anonymous::Everywhere);
     assert_eq!(plan.settings.requests_max, 600);
     assert_eq!(plan.settings.kubelet_addresses, ["InternalIP", "ExternalIP", "Hostname"]);
@@ -46,7 +46,7 @@ fn what_kubeadm_says_is_understood() {
 fn a_server_without_nodes_needs_no_rules_for_them() {
     let arguments: Vec<String> = KUBEADM.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
     let settings = Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default()).unwrap();
-    assert!(!read(&settings).unwrap().plan.settings.authorities.rules().nodes);
+    assert!(!read(&settings).unwrap().server.settings.authorities.rules().nodes);
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn what_is_chosen_is_honoured() {
         "--tls-sni-cert-key=/a.crt,/a.key",
         "--tls-sni-cert-key=/b.crt,/b.key:b.example,*.c.example",
     ]);
-    let plan = plan.unwrap().plan;
+    let plan = plan.unwrap().server;
     assert_eq!(plan.settings.transport_security.unwrap(), "max-age=31536000; includeSubDomains");
     assert_eq!(
         (plan.issuer.as_str(), plan.settings.former_issuers.as_slice()),
@@ -88,17 +88,17 @@ fn what_is_chosen_is_honoured() {
 #[test]
 fn an_external_name_stands_in_documents() {
     for (name, address) in [("a.example", "a.example:6443"), ("a.example:443", "a.example:443"), ("fd00::1", "[fd00::1]:6443")] {
-        let settings = given(&[&format!("--external-hostname={name}")]).unwrap().plan.settings;
+        let settings = given(&[&format!("--external-hostname={name}")]).unwrap().server.settings;
         assert_eq!(settings.external_address, address);
         assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
     }
     let both = given(&["--external-hostname=a.example", "--service-account-jwks-uri=https://b/keys"]);
-    assert_eq!(both.unwrap().plan.settings.keys_uri, "https://b/keys");
+    assert_eq!(both.unwrap().server.settings.keys_uri, "https://b/keys");
 }
 
 #[test]
 fn what_changes_nothing_is_taken() {
-    let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().plan;
+    let plan = given(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
     assert!(plan.audit.is_none(), "there is no policy");
 }
 
@@ -108,13 +108,13 @@ fn what_cannot_be_honoured_is_refused_with_a_sentence() {
         ("--etcd-servers-overrides=/events#https://a", "all objects are kept in one store"),
         ("--cors-allowed-origins=example.com", "does not pin to start/end of host"),
         ("--cors-allowed-origins=^($", "unclosed group"),
-        ("--authorization-mode=AlwaysAllow", "rules of nodes, roles and webhooks decide"),
+        ("--authorization-mode=AlwaysAllow", "only Node, RBAC and Webhook are supported"),
         ("--authorization-mode=Webhook", "Webhook's authorization config file not passed"),
         ("--authorization-webhook-config-file=/none", "without mode Webhook"),
         ("--authorization-mode=RBAC,RBAC", "has mode specified more than once"),
         ("--authorization-config=/none", "--authorization-config can not be specified when --authorization-mode"),
-        ("--enable-admission-plugins=ImagePolicyWebhook", "there is no plugin \"ImagePolicyWebhook\""),
-        ("--disable-admission-plugins=RoleGrants", "there is no plugin \"RoleGrants\""),
+        ("--enable-admission-plugins=ImagePolicyWebhook", "unknown plugin \"ImagePolicyWebhook\""),
+        ("--disable-admission-plugins=RoleGrants", "unknown plugin \"RoleGrants\""),
         ("--admission-control-config-file=/none", "--admission-control-config-file /none: No such file"),
         ("--service-cluster-ip-range=10.0.0.0/24,10.1.0.0/24", "must be of different IP family"),
         ("--service-node-port-range=none", "is not a valid port range"),
@@ -160,5 +160,5 @@ fn a_required_claim_may_have_commas() {
     let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
     let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
     let mistakes = given(&[issuer, claims].concat()).err().unwrap();
-    assert_eq!(mistakes, ["--oidc-required-claim \"c,d\": a claim is KEY=VALUE"]);
+    assert_eq!(mistakes, ["--oidc-required-claim \"c,d\": expected KEY=VALUE"]);
 }

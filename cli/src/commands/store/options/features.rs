@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use kontiki_store::{Options, Place};
+use kontiki_store::{EndpointUrl, Options};
 
 use crate::flags::Settings;
 
@@ -47,7 +47,7 @@ pub(super) fn features(settings: &Settings, options: &mut Options, mistakes: &mu
 
 /// The first address under which peers know this member, unless it leads nowhere from elsewhere.
 fn own_address(urls: &[String]) -> Option<IpAddr> {
-    let places = urls.iter().filter_map(|url| url.parse::<Place>().ok());
+    let places = urls.iter().filter_map(|url| url.parse::<EndpointUrl>().ok());
     let mut addresses = places.filter_map(|place| place.host().parse::<IpAddr>().ok());
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }

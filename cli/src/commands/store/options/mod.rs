@@ -7,7 +7,7 @@ mod urls;
 
 use std::path::PathBuf;
 
-use kontiki_store::{Address, ClusterState, Options, Place};
+use kontiki_store::{Address, ClusterState, EndpointUrl, Options};
 
 use self::features::features;
 use self::tls::identities;
@@ -29,10 +29,10 @@ fn collect(settings: &Settings, mistakes: &mut Vec<String>) -> Options {
         "" => PathBuf::from(format!("{name}.etcd")),
         path => PathBuf::from(path),
     };
-    let listen = |flag: &str, mistakes: &mut Vec<String>| -> Vec<Place> {
+    let listen = |flag: &str, mistakes: &mut Vec<String>| -> Vec<EndpointUrl> {
         urls(settings, flag).iter().filter_map(|url| or_mistake(place(flag, url), mistakes)).collect()
     };
-    let nowhere = Place { address: Address::Port(String::new()), tls: false };
+    let nowhere = EndpointUrl { address: Address::Port(String::new()), tls: false };
     let mut options = Options::new(&name, data_dir, nowhere.clone(), nowhere);
     options.listen_client = listen("listen-client-urls", mistakes);
     options.listen_client_http = listen("listen-client-http-urls", mistakes);

@@ -18,7 +18,7 @@ fn without_flags_it_is_etcds_default_member() {
     let options = given(&[]).unwrap();
     assert_eq!(options.data_dir, PathBuf::from("default.etcd"));
     assert_eq!(options.initial_cluster, [("default".to_owned(), "http://localhost:2380".to_owned())]);
-    assert_eq!(options.listen_client, [Place { address: Address::Port("localhost:2379".to_owned()), tls: false }]);
+    assert_eq!(options.listen_client, [EndpointUrl { address: Address::Port("localhost:2379".to_owned()), tls: false }]);
     assert_eq!(options.quota_bytes, QUOTA_BYTES);
     assert_eq!(options.auto_compaction, None);
 }
@@ -91,8 +91,8 @@ fn sockets_files_stand_wherever_ports_do() {
         "--peer-trusted-ca-file=a",
     ]);
     let options = options.unwrap();
-    let file = |path: &str, tls: bool| Place { address: Address::File(PathBuf::from(path)), tls };
-    let port = Place { address: Address::Port("127.0.0.1:2379".to_owned()), tls: false };
+    let file = |path: &str, tls: bool| EndpointUrl { address: Address::File(PathBuf::from(path)), tls };
+    let port = EndpointUrl { address: Address::Port("127.0.0.1:2379".to_owned()), tls: false };
     assert_eq!(options.listen_client, [file("localhost:m10", false), port]);
     assert_eq!(options.listen_client_http, [file("/run/http", false)]);
     assert_eq!(options.listen_metrics, [file("/run/metrics", false)]);
@@ -114,7 +114,7 @@ fn mistakes_are_told_in_etcds_words() {
     check(&["--advertise-client-urls=localhost:1"], "URL scheme must be http, https, unix, or unixs");
     check(&["--initial-cluster=a=http://a"], "does not have the form");
     check(&["--listen-client-urls=unixs://a:1"], "must be provided for client url with HTTPS scheme");
-    check(&["--listen-metrics-urls=unix://"], "the URL names no file");
+    check(&["--listen-metrics-urls=unix://"], "URL has no socket path");
     check(
         &["--listen-client-urls=unix://a:1", "--listen-client-http-urls=unix://a:1"],
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url unix://a:1",

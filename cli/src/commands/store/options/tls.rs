@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use kontiki_store::tls::self_signed;
-use kontiki_store::{Options, Place, TlsFiles};
+use kontiki_store::{EndpointUrl, Options, TlsFiles};
 
 use super::or_mistake;
 use crate::flags::Settings;
@@ -13,9 +13,9 @@ const CLIENT: &str = "";
 const PEER: &str = "peer-";
 
 pub(super) fn identities(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
-    let hosts = |places: &[Place]| -> Vec<String> {
+    let hosts = |places: &[EndpointUrl]| -> Vec<String> {
         // What is no ASCII cannot stand in a certificate.
-        let names = places.iter().map(Place::host).filter(|host| !host.is_empty() && host.is_ascii());
+        let names = places.iter().map(EndpointUrl::host).filter(|host| !host.is_empty() && host.is_ascii());
         names.map(str::to_owned).collect()
     };
     let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);

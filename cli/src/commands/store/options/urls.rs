@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kontiki_store::{Address, Place};
+use kontiki_store::{Address, EndpointUrl};
 
 use super::or_mistake;
 use crate::flags::Settings;
@@ -18,7 +18,7 @@ pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
     urls
 }
 
-pub(super) fn place(flag: &str, url: &str) -> Result<Place, String> {
+pub(super) fn place(flag: &str, url: &str) -> Result<EndpointUrl, String> {
     url.parse().map_err(|mistake| format!("--{flag} {url:?}: {mistake}"))
 }
 
@@ -34,7 +34,7 @@ pub(super) fn no_file_twice(settings: &Settings, mistakes: &mut Vec<String>) {
     let mut seen: Vec<(Address, &str)> = Vec::new();
     for flag in LISTENING {
         for url in urls(settings, flag) {
-            let Ok(Place { address: address @ Address::File(_), .. }) = url.parse() else { continue };
+            let Ok(EndpointUrl { address: address @ Address::File(_), .. }) = url.parse() else { continue };
             match seen.iter().find(|(other, _)| *other == address) {
                 Some((_, other)) => mistakes.push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
                 None => seen.push((address, flag)),

@@ -10,7 +10,7 @@ use hickory_proto::{
 use super::host_files;
 use crate::{
     local::egress::destination::{HOST_ADDRESS, HOST_NAMES},
-    shape::CLUSTER_DOMAIN,
+    spec::CLUSTER_DOMAIN,
 };
 
 /// Seconds; short, because the file may be edited at any time.

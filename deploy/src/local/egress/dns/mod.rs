@@ -28,7 +28,7 @@ use super::{
     limits::Limits,
     link_sockets::{LinkSockets, accept, back_off},
 };
-use crate::shape::LINK_ADDRESS;
+use crate::spec::LINK_ADDRESS;
 
 const PORT: u16 = 53;
 const QUERY_BYTES_MAX: usize = 4096;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
 use super::{PORT, host_files};
-use crate::shape::LINK_ADDRESS;
+use crate::spec::LINK_ADDRESS;
 
 pub const PATH: &str = "/etc/resolv.conf";
 /// The C library ignores further nameservers.

@@ -12,8 +12,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    local::{cgroup::Cgroup, egress::socket_table, paths::Paths, trouble},
-    shape::Node,
+    local::{cgroup::Cgroup, egress::socket_table, faults, paths::Paths},
+    spec::Node,
 };
 
 /// The kernel's table is not a snapshot: a read can skip a socket while others are being closed.
@@ -22,7 +22,7 @@ const TABLE_READS: usize = 3;
 /// Succeeds if the connection from `peer` to `proxy` belongs to a process of a node that is not in a container. Blocks.
 pub fn check(paths: &Paths, nodes: &[Node], peer: SocketAddr, proxy: SocketAddr) -> Result<()> {
     let node = nodes.iter().find(|node| node.address == peer.ip()).context("the client is not a node")?;
-    let init = trouble::running(paths, node).context("the client's node is not running")?;
+    let init = faults::running(paths, node).context("the client's node is not running")?;
     let inode = (0..TABLE_READS).find_map(|_| socket_inode(init, peer, proxy)).context("the client's socket is closed")?;
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let node_mounts = mount_namespace(init).context("the client's node has stopped")?;

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     local::paths::Paths,
-    shape::{EGRESS_PORT, LINK_ADDRESS, Node, Shape},
+    spec::{ClusterSpec, EGRESS_PORT, LINK_ADDRESS, Node},
 };
 
 /// How long a connection may wait for its next request.
@@ -50,14 +50,14 @@ pub async fn start(
     services: &mut JoinSet<()>,
     sockets: &LinkSockets,
     paths: &Paths,
-    shape: &Shape,
+    spec: &ClusterSpec,
     environment: ProxyEnvironment,
     limits: Limits,
 ) -> Result<()> {
     let address = SocketAddr::from((LINK_ADDRESS, EGRESS_PORT));
     let listener = sockets.listen(address).await.with_context(|| format!("listen on {address} on the link"))?;
-    let forwarder = Forwarder { environment, networks: Networks::of(shape)? };
-    let proxy = Arc::new(Proxy { paths: paths.clone(), nodes: shape.nodes(), forwarder });
+    let forwarder = Forwarder { environment, networks: Networks::of(spec)? };
+    let proxy = Arc::new(Proxy { paths: paths.clone(), nodes: spec.nodes(), forwarder });
     let permits = Arc::new(Semaphore::new(limits.proxy_connections));
     services.spawn(async move {
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {

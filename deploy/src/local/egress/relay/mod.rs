@@ -26,7 +26,7 @@ use nix::sys::socket::{
 use tokio::{sync::Semaphore, task::JoinSet};
 
 use super::{destination::Networks, limits::Limits, link_sockets::LinkSockets};
-use crate::{local::link, shape::IpFamily};
+use crate::{local::link, spec::IpFamily};
 
 /// Interval at which `br_netfilter` is disabled again: loading the module enables it in every namespace.
 const BRIDGE_NETFILTER_INTERVAL: Duration = Duration::from_secs(2);

@@ -192,7 +192,7 @@ fn original_destination(control: &UnknownCmsg) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::Shape;
+    use crate::spec::ClusterSpec;
 
     #[tokio::test(start_paused = true)]
     async fn flows_are_bounded_and_expire() {
@@ -201,7 +201,7 @@ mod tests {
         let endpoints = |port: u16| Endpoints { client: (Ipv4Addr::LOCALHOST, port).into(), server };
         // The thread is not used: the flows below come with their sockets.
         let sockets = LinkSockets::new("/proc/self/ns/net".as_ref()).unwrap();
-        let networks = Networks::of(&Shape::new("c", 1, 0, 1)).unwrap();
+        let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
         let mut relay = Relay { sockets, networks, flows: HashMap::new(), flows_max: 2 };
         for port in [1, 2, 3] {
             let flow = Flow::open(UdpSocket::bind("127.0.0.1:0").await.unwrap(), endpoints(port).client, server).await.unwrap();

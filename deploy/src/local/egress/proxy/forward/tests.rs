@@ -11,14 +11,14 @@ use tokio::{
 };
 
 use super::*;
-use crate::{local::egress::proxy::environment::tests::environment, shape::Shape};
+use crate::{local::egress::proxy::environment::tests::environment, spec::ClusterSpec};
 
 const CREDENTIALS: &str = "proxy-authorization: Basic bWU6cEBzcw==\r\n";
 const EMPTY_OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
 /// Sends a request line through a proxy that has these variables.
 async fn request(variables: &[(&str, &str)], line: &str) -> DuplexStream {
-    let networks = Networks::of(&Shape::new("c", 1, 0, 1)).unwrap();
+    let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
     let forwarder = Arc::new(Forwarder { environment: environment(variables).unwrap(), networks });
     let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
     let service = service_fn(move |request| {

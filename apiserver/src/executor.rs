@@ -23,7 +23,7 @@ use crate::response::{Body, BodyError};
 
 /// The calls of one connection.
 #[derive(Clone, Debug, Default)]
-pub struct Turns(Arc<Counts>);
+pub struct RequestExecutor(Arc<Counts>);
 
 /// How many calls there have been. What is counted later is never more.
 #[derive(Debug, Default)]
@@ -35,17 +35,17 @@ struct Counts {
 
 /// A call: at work until it is answered, and under way until this is dropped.
 #[derive(Debug)]
-pub struct Turn {
-    calls: Turns,
+pub struct RequestGuard {
+    calls: RequestExecutor,
     is_answered: bool,
 }
 
-impl Turns {
+impl RequestExecutor {
     /// Another call has come.
     #[must_use]
-    pub fn begin(&self) -> Turn {
+    pub fn begin(&self) -> RequestGuard {
         self.0.begun.fetch_add(1, Ordering::Relaxed);
-        Turn { calls: self.clone(), is_answered: false }
+        RequestGuard { calls: self.clone(), is_answered: false }
     }
 
     fn is_alone(&self) -> bool {
@@ -65,7 +65,7 @@ impl Turns {
     }
 }
 
-impl Turn {
+impl RequestGuard {
     fn answer(&mut self) {
         if !std::mem::replace(&mut self.is_answered, true) {
             self.calls.0.answered.fetch_add(1, Ordering::Relaxed);
@@ -73,7 +73,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.answer();
         self.calls.0.ended.fetch_add(1, Ordering::Relaxed);
@@ -81,20 +81,20 @@ impl Drop for Turn {
 }
 
 /// The body of an answer, with the call that lasts until the last of it has gone out.
-pub struct Answered {
+pub struct TrackedBody {
     body: Body,
-    _turn: Turn,
+    _turn: RequestGuard,
 }
 
-impl Answered {
+impl TrackedBody {
     /// The answer to a call, which is at work no more.
-    pub fn by(mut turn: Turn, answer: Response<Body>) -> Response<Self> {
+    pub fn wrap(mut turn: RequestGuard, answer: Response<Body>) -> Response<Self> {
         turn.answer();
         answer.map(|body| Self { body, _turn: turn })
     }
 }
 
-impl http_body::Body for Answered {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -112,11 +112,11 @@ impl http_body::Body for Answered {
 }
 
 /// Lets a call that will take long go on in a task of its own, so that its connection is served meanwhile.
-pub async fn move_on() {
+pub async fn move_to_own_task() {
     tokio::task::yield_now().await;
 }
 
-impl<T: Future<Output = ()> + Send + 'static> Executor<T> for Turns {
+impl<T: Future<Output = ()> + Send + 'static> Executor<T> for RequestExecutor {
     fn execute(&self, call: T) {
         if !self.is_alone() {
             tokio::spawn(call);
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_alone_begins_at_once_and_others_do_not_wait_for_each_other() {
-        let turns = Turns::default();
+        let turns = RequestExecutor::default();
         let answer = |from: oneshot::Receiver<()>, to: oneshot::Sender<()>| {
             let turn = turns.begin();
             async move {
@@ -166,11 +166,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_is_idle_only_between_calls() {
-        let (turns, time) = (Turns::default(), Duration::from_millis(10));
+        let (turns, time) = (RequestExecutor::default(), Duration::from_millis(10));
         let idle = async |longest: u32| tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok();
         let turn = turns.begin();
         assert!(!idle(5).await, "it is at work");
-        let answer = Answered::by(turn, Response::new(crate::response::full(Bytes::new())));
+        let answer = TrackedBody::wrap(turn, Response::new(crate::response::full(Bytes::new())));
         assert!(!idle(5).await, "its answer goes out");
         drop(answer);
         assert!(idle(1000).await);

@@ -17,7 +17,7 @@ const PLACE: &str = "/var/lib/kubelet";
 /// Shows a folder where others expect the kubelet's; the path by which it is to be called. That is its own where the place
 /// is taken, or cannot be made.
 #[must_use]
-pub fn show(folder: &Path) -> PathBuf {
+pub fn mount_at_default_path(folder: &Path) -> PathBuf {
     match bind(folder, Path::new(PLACE)) {
         Ok(()) => PLACE.into(),
         Err(error) => {

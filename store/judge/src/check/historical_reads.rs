@@ -7,7 +7,7 @@ use crate::history::{Entry, Key};
 
 /// What one read of all keys at a revision of the past got; none if it was refused as compacted.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct HistoricalRead {
     /// The revision that it asked for.
     pub revision: i64,
     /// The keys that it found.
@@ -18,7 +18,7 @@ pub struct Look {
 #[derive(Clone, Debug, Default)]
 pub struct Past {
     /// All reads.
-    pub looks: Vec<Look>,
+    pub looks: Vec<HistoricalRead>,
     /// The highest revision up to which anyone asked for compaction, answered or not.
     pub compacted: i64,
 }

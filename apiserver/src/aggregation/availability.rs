@@ -263,7 +263,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let [Some(services), Some(targets), Some(slices)] = [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of) else {
         return;
     };
-    let mut news = storage.caches.news_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
+    let mut news = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
     let (mut known, mut looks) = (Known::default(), JoinSet::new());
     let (mut seen, mut seen_targets) = (None, None);
     loop {

@@ -18,13 +18,13 @@ use super::{Body, BodyError, gzip};
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// A body in gzip.
-pub struct Packed {
+pub struct Precompressed {
     bytes: Bytes,
     /// Bytes that it has unpacked.
     length: usize,
 }
 
-impl Packed {
+impl Precompressed {
     /// Compresses a body, and takes its time for that: it is sent many times.
     #[must_use]
     pub fn new(plain: &[u8]) -> Self {

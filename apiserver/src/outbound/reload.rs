@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 const GOOD_FOR: Duration = Duration::from_secs(60);
 
 /// What some files say.
-pub(super) struct Reread<T>(Arc<Source<T>>);
+pub(super) struct Reloading<T>(Arc<Source<T>>);
 
 struct Source<T> {
     read: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     last: Mutex<(Instant, Arc<T>)>,
 }
 
-impl<T> Reread<T> {
+impl<T> Reloading<T> {
     /// Reads for the first time.
     ///
     /// # Errors
@@ -43,13 +43,13 @@ impl<T> Reread<T> {
     }
 }
 
-impl<T> Clone for Reread<T> {
+impl<T> Clone for Reloading<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<T> fmt::Debug for Reread<T> {
+impl<T> fmt::Debug for Reloading<T> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("<loaded from files>")
     }
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn what_has_changed_counts_after_a_minute_and_what_is_broken_does_not() {
         let times = AtomicUsize::new(0);
-        let reread = Reread::new(move || match times.fetch_add(1, Ordering::Relaxed) {
+        let reread = Reloading::new(move || match times.fetch_add(1, Ordering::Relaxed) {
             1 => Err("gone".to_owned()),
             time => Ok(time),
         })

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{API_PORT, Extras, IpFamily, Settings, Shape};
+use super::{API_PORT, ClusterSpec, Extras, IpFamily, Settings};
 
 /// The values that were given by flags or a configuration file.
 #[derive(Clone, Debug, Default)]
@@ -24,10 +24,10 @@ pub struct Request {
 }
 
 impl Request {
-    /// The requested shape. It may conflict with `stored`: see [`Shape::differences`].
+    /// The requested spec. It may conflict with `stored`: see [`ClusterSpec::differences`].
     #[must_use]
-    pub fn complete(self, name: &str, stored: Option<&Shape>) -> Shape {
-        let base = stored.cloned().unwrap_or_else(|| Shape::new(name, 3, 2, API_PORT));
+    pub fn complete(self, name: &str, stored: Option<&ClusterSpec>) -> ClusterSpec {
+        let base = stored.cloned().unwrap_or_else(|| ClusterSpec::new(name, 3, 2, API_PORT));
         let mut extras = self.extras.unwrap_or_else(|| base.extras.clone());
         for (node, extras) in &mut extras {
             for (port, stored) in extras.ports.iter_mut().zip(base.extras(node).ports) {
@@ -36,7 +36,7 @@ impl Request {
                 }
             }
         }
-        Shape {
+        ClusterSpec {
             servers: self.servers.unwrap_or(base.servers),
             agents: self.agents.unwrap_or(base.agents),
             port: self.port.unwrap_or(base.port),
@@ -49,8 +49,8 @@ impl Request {
     }
 }
 
-impl Shape {
-    /// How this stored shape differs from `requested` in what is fixed when a cluster is created; each completes "it has".
+impl ClusterSpec {
+    /// How this stored spec differs from `requested` in what is fixed when a cluster is created; each completes "it has".
     #[must_use]
     pub fn differences(&self, requested: &Self) -> Vec<String> {
         let values = self.fixed_values().into_iter().zip(requested.fixed_values());
@@ -95,7 +95,7 @@ impl Shape {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{kind_config, shape::NodeRoot};
+    use crate::{kind_config, spec::NodeRoot};
 
     /// As version 0.1.0 wrote it for [`RELEASED_CONFIG`] and `--port 7443`.
     const RELEASED: &str = r#"{"agents": 1, "extras": {"agent-1": {"labels": {"tier": "1.10"},
@@ -116,7 +116,7 @@ nodes:
 
     #[test]
     fn a_released_cluster_starts_with_no_flags_and_with_its_file() {
-        let stored: Shape = serde_json::from_str(RELEASED).unwrap();
+        let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
         assert_eq!((stored.node_root, stored.cluster_dns().to_string()), (NodeRoot::Host, "10.96.0.10".to_owned()));
         assert_eq!(Request::default().complete("old", Some(&stored)), stored);
         assert_eq!(kind_config::parse(RELEASED_CONFIG).unwrap().request().complete("old", Some(&stored)), stored);
@@ -124,12 +124,12 @@ nodes:
 
     #[test]
     fn a_new_cluster_has_the_defaults() {
-        assert_eq!(Request::default().complete("new", None), Shape::new("new", 3, 2, 6443));
+        assert_eq!(Request::default().complete("new", None), ClusterSpec::new("new", 3, 2, 6443));
     }
 
     #[test]
     fn conflicts_are_named() {
-        let stored: Shape = serde_json::from_str(RELEASED).unwrap();
+        let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
         let request = Request { servers: Some(3), offline: Some(true), extras: Some(BTreeMap::new()), ..Request::default() };
         assert_eq!(
             stored.differences(&request.complete("old", Some(&stored))),

@@ -43,7 +43,7 @@ pub const LINK_ADDRESS: Ipv4Addr = Ipv4Addr::new(LINK_PREFIX[0], LINK_PREFIX[1],
 pub const LINK_NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x89, 0, 0, 0, 0, 0);
 /// Length of its prefix.
 pub const LINK_PREFIX_LENGTH_V6: u8 = 64;
-/// Address of the `kubernetes` Service in the default Service CIDR; see [`Shape::kubernetes_service`].
+/// Address of the `kubernetes` Service in the default Service CIDR; see [`ClusterSpec::kubernetes_service`].
 pub const KUBERNETES_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
 /// Default CIDR of Services.
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
@@ -53,7 +53,7 @@ pub const POD_CIDR: &str = "10.244.0.0/16";
 pub const SERVICE_CIDR_V6: &str = "fd00:10:96::/112";
 /// Network of pods' IPv6 addresses, in clusters that have them; the same as kind's.
 pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
-/// Address of the cluster DNS in the default Service CIDR; see [`Shape::cluster_dns`].
+/// Address of the cluster DNS in the default Service CIDR; see [`ClusterSpec::cluster_dns`].
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
@@ -217,7 +217,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 /// A local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct ClusterSpec {
     /// Name of the cluster; part of everything that it leaves on the host.
     pub name: String,
     /// Number of servers.
@@ -263,7 +263,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-impl Shape {
+impl ClusterSpec {
     /// A new cluster with the default settings.
     #[must_use]
     pub fn new(name: &str, servers: u8, agents: u8, port: u16) -> Self {
@@ -347,7 +347,7 @@ impl Shape {
         labels
     }
 
-    /// Checks a shape, all mistakes at once.
+    /// Checks a spec, all mistakes at once.
     pub fn validate(&self) -> Result<()> {
         let mut mistakes: Vec<String> = check_name(&self.name).err().into_iter().collect();
         if !(1..=SERVERS_MAX).contains(&self.servers) {
@@ -422,13 +422,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn shape(servers: u8, agents: u8) -> Shape {
-        Shape::new("dev", servers, agents, 6443)
+    fn spec(servers: u8, agents: u8) -> ClusterSpec {
+        ClusterSpec::new("dev", servers, agents, 6443)
     }
 
     #[test]
     fn addresses_of_servers_and_agents_never_meet() {
-        let nodes = shape(SERVERS_MAX, AGENTS_MAX).nodes();
+        let nodes = spec(SERVERS_MAX, AGENTS_MAX).nodes();
         let mut addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
         addresses.sort();
         addresses.dedup();
@@ -445,12 +445,12 @@ mod tests {
 
     #[test]
     fn initial_cluster_names_every_server() {
-        assert_eq!(shape(2, 1).initial_cluster(), "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380");
+        assert_eq!(spec(2, 1).initial_cluster(), "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380");
     }
 
     #[test]
     fn a_single_node_runs_pods_and_keeps_its_role() {
-        let (single, pair) = (shape(1, 0), shape(1, 1));
+        let (single, pair) = (spec(1, 0), spec(1, 1));
         let server = &single.nodes()[0];
         assert!(single.taints(server).is_empty());
         assert_eq!(single.labels(server).into_keys().collect::<Vec<_>>(), [CONTROL_PLANE]);
@@ -466,7 +466,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_told_together() {
-        let wrong = Shape { name: "-X".into(), servers: 0, port: 0, ..shape(0, 0) };
+        let wrong = ClusterSpec { name: "-X".into(), servers: 0, port: 0, ..spec(0, 0) };
         let text = wrong.validate().unwrap_err().to_string();
         assert!(["--name", "--servers", "--port"].iter().all(|flag| text.contains(flag)), "{text}");
     }

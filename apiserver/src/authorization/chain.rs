@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 
 /// Somebody who may let a user do something.
 #[derive(Clone, Debug)]
-pub enum Authority {
+pub enum AuthorizerConfig {
     /// What nodes may do for the pods on them.
     Nodes,
     /// Roles.
@@ -36,20 +36,20 @@ pub enum Authority {
 
 /// All of them, in the order in which they are asked.
 #[derive(Clone, Debug)]
-pub struct Authorities {
+pub struct AuthorizationConfig {
     /// They themselves.
-    pub order: Vec<Authority>,
+    pub order: Vec<AuthorizerConfig>,
     /// The file that says so, and what it said.
     pub file: Option<(PathBuf, Vec<u8>)>,
 }
 
-impl Default for Authorities {
+impl Default for AuthorizationConfig {
     fn default() -> Self {
-        Self { order: vec![Authority::Nodes, Authority::Roles], file: None }
+        Self { order: vec![AuthorizerConfig::Nodes, AuthorizerConfig::Roles], file: None }
     }
 }
 
-impl Authorities {
+impl AuthorizationConfig {
     /// Which rules count that are known here.
     #[must_use]
     pub fn rules(&self) -> Rules {
@@ -57,10 +57,10 @@ impl Authorities {
     }
 }
 
-fn rules(order: &[Authority]) -> Rules {
+fn rules(order: &[AuthorizerConfig]) -> Rules {
     Rules {
-        nodes: order.iter().any(|authority| matches!(authority, Authority::Nodes)),
-        roles: order.iter().any(|authority| matches!(authority, Authority::Roles)),
+        nodes: order.iter().any(|authority| matches!(authority, AuthorizerConfig::Nodes)),
+        roles: order.iter().any(|authority| matches!(authority, AuthorizerConfig::Roles)),
     }
 }
 
@@ -73,15 +73,20 @@ pub enum Step {
 }
 
 /// Those who are asked now.
-pub struct Steps {
+pub struct AuthorizerChain {
     steps: RwLock<Arc<[Step]>>,
     metrics: Metrics,
 }
 
-impl Steps {
+impl AuthorizerChain {
     /// Begins with these, and follows the file that names them. `server` is this server's name.
     #[must_use]
-    pub fn start(authorities: &Authorities, server: &str, registry: &mut Registry, shutdown: CancellationToken) -> Arc<Self> {
+    pub fn start(
+        authorities: &AuthorizationConfig,
+        server: &str,
+        registry: &mut Registry,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
         let metrics = Metrics::new(server);
         metrics.register(registry);
         let steps = Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
@@ -113,11 +118,11 @@ impl Steps {
     }
 }
 
-fn steps(order: &[Authority], metrics: &Metrics) -> Arc<[Step]> {
+fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
     let mut steps: Vec<Step> = Vec::new();
     for authority in order {
         let more = match authority {
-            Authority::Webhook(settings) => {
+            AuthorizerConfig::Webhook(settings) => {
                 steps.push(Step::Webhook(Box::new(Webhook::new(settings.clone(), metrics.clone()))));
                 continue;
             }
@@ -171,7 +176,7 @@ struct WatchedFile {
 
 impl WatchedFile {
     /// Reads the file again, and puts in force what is new in it.
-    async fn look(&mut self, steps: &Steps, now: Timestamp) -> Result<(), String> {
+    async fn look(&mut self, steps: &AuthorizerChain, now: Timestamp) -> Result<(), String> {
         let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
         if read.as_ref() == Ok(&self.text) {
             return Ok(());
@@ -192,7 +197,7 @@ impl WatchedFile {
     }
 }
 
-async fn follow(mut followed: WatchedFile, steps: Arc<Steps>, shutdown: CancellationToken) {
+async fn follow(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutdown: CancellationToken) {
     // What has changed since the start is seen at the first look.
     let mut seen = None;
     loop {
@@ -228,7 +233,7 @@ mod tests {
     };
 
     /// One that refuses Secrets, cannot be asked about pods and leaves all else to others.
-    async fn warden(is_strict: bool) -> (Extension, Authority) {
+    async fn warden(is_strict: bool) -> (Extension, AuthorizerConfig) {
         let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
             let review: Value = serde_json::from_slice(request.body()).unwrap();
             match review["spec"]["resourceAttributes"]["resource"].as_str() {
@@ -249,14 +254,14 @@ mod tests {
             is_strict,
             conditions: Vec::new(),
         };
-        (webhook, Authority::Webhook(settings))
+        (webhook, AuthorizerConfig::Webhook(settings))
     }
 
     #[tokio::test]
     async fn who_is_asked_first_may_refuse_what_roles_allow() {
         for (is_strict, of_pods) in [(true, 500), (false, 200)] {
             let (_webhook, warden) = warden(is_strict).await;
-            let authorities = Authorities { order: vec![warden, Authority::Roles], file: None };
+            let authorities = AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
             let settings = Settings { authorities, ..Settings::default() };
             let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
             let (admin, ann) = (UserInfo::apiserver(), UserInfo::authenticated("ann", [""; 0]));
@@ -316,9 +321,9 @@ mod tests {
             "connectionInfo": { "type": "KubeConfigFile", "kubeConfigFile": kubeconfig },
         } });
         let text = write(json!([nodes, roles]));
-        let authorities = Authorities { order: configuration::parse(&text).unwrap(), file: None };
+        let authorities = AuthorizationConfig { order: configuration::parse(&text).unwrap(), file: None };
         let (mut registry, ended) = (Registry::default(), CancellationToken::new());
-        let steps = Steps::start(&authorities, "a", &mut registry, ended);
+        let steps = AuthorizerChain::start(&authorities, "a", &mut registry, ended);
         let mut followed = WatchedFile { path: path.clone(), text, rules: authorities.rules() };
         write(json!([webhook, nodes, roles]));
         followed.look(&steps, Timestamp::UNIX_EPOCH).await.unwrap();

@@ -1,0 +1,110 @@
+//! Generates `docs/configuration.md` from the flag definitions, and tests that the file is current.
+
+use std::path::Path;
+
+use clap::{Arg, Command, CommandFactory};
+
+use crate::{
+    Cli,
+    commands::{apiserver, store},
+    flags::{Support, Table},
+};
+
+const INTRODUCTION: &str = "\
+# Configuration reference
+
+Every command with its flags. `make docs` generates this page from the flag definitions.
+
+`kontiki server` and `kontiki agent` take a setting from the command line, from the YAML file that `--config` names, or from the
+environment, in that order of precedence. The file is a map from flag names, without the dashes, to strings, numbers or booleans:
+
+```yaml
+cluster-cidr: 10.244.0.0/16
+node-monitor-grace-period-seconds: 20
+```
+
+`kontiki apiserver` and `kontiki store` take the flags of kube-apiserver and etcd. Each is honoured, accepted because Kontiki meets
+its purpose anyway, or refused unless it has its default value.
+
+| Variable | Meaning |
+|--|--|
+| `KONTIKI_LOG` | Log filter, such as `debug` or `info,kontiki_kubelet=debug` |
+| `KONTIKI_STATE` | Directory of the local clusters; `/var/lib/kontiki/clusters` by default |
+";
+
+/// Escapes text for a table cell.
+fn cell(text: &str) -> String {
+    text.replace('|', "\\|").replace('\n', " ").replace('<', "&lt;")
+}
+
+fn code(text: &str) -> String {
+    if text.is_empty() { String::new() } else { format!("`{}`", text.replace('|', "\\|")) }
+}
+
+fn argument_row(argument: &Arg) -> String {
+    let name = argument.get_long().map_or_else(|| argument.get_id().as_str().to_uppercase(), |long| format!("--{long}"));
+    let defaults: Vec<_> = argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    let default = if argument.is_required_set() { "required".to_owned() } else { code(&defaults.join(",")) };
+    let variable = code(&argument.get_env().unwrap_or_default().to_string_lossy());
+    let mut help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string).unwrap_or_default();
+    let values: Vec<_> = argument.get_possible_values().iter().map(|value| code(value.get_name())).collect();
+    if !values.is_empty() && values != ["`true`", "`false`"] {
+        help = format!("{help}. Values: {}", values.join(", "));
+    }
+    format!("| `{name}` | {default} | {variable} | {} |\n", cell(&help))
+}
+
+fn table_sections(table: &Table) -> String {
+    let mut text = String::new();
+    for (title, flags) in table.groups {
+        if !title.is_empty() {
+            text += &format!("\n### {title}\n");
+        }
+        text += "\n| Flag | Default | Description |\n|--|--|--|\n";
+        for flag in *flags {
+            let note = match flag.support {
+                Support::Honoured => String::new(),
+                Support::Satisfied(reason) => format!(" **Accepted:** {reason}."),
+                Support::Refused(reason) => format!(" **Refused:** {reason}."),
+            };
+            text += &format!("| `--{}` | {} | {}.{} |\n", flag.name, code(flag.default), cell(flag.help), cell(&note));
+        }
+    }
+    text
+}
+
+fn command_sections(path: &str, command: &Command) -> String {
+    let mut text = String::new();
+    let table = match path {
+        "kontiki apiserver" => Some(&apiserver::flags::TABLE),
+        "kontiki store" => Some(&store::flags::TABLE),
+        _ => None,
+    };
+    let rows: String = command.get_arguments().filter(|argument| !argument.is_hide_set()).map(argument_row).collect();
+    if !command.has_subcommands() || !rows.is_empty() {
+        text += &format!("\n## {path}\n\n{}.\n", command.get_about().map(ToString::to_string).unwrap_or_default());
+    }
+    if let Some(table) = table {
+        text += &format!("Each flag is also a variable: `--some-flag` is `{}`.\n", table.variable("some-flag"));
+        text += &table_sections(table);
+    } else if !rows.is_empty() {
+        text += &format!("\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}");
+    }
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        text += &command_sections(&format!("{path} {}", subcommand.get_name()), subcommand);
+    }
+    text
+}
+
+#[test]
+fn the_configuration_reference_is_current() {
+    let mut page = INTRODUCTION.to_owned() + &command_sections("kontiki", &Cli::command());
+    for (name, table) in [("gateway", &store::gateway::TABLE), ("grpc-proxy", &store::grpc_proxy::TABLE)] {
+        page += &format!("\n## kontiki store {name} start\n{}", table_sections(table));
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
+    if std::env::var_os("KONTIKI_UPDATE_DOCS").is_some() {
+        std::fs::write(&path, &page).unwrap();
+    }
+    assert!(std::fs::read_to_string(&path).unwrap() == page, "docs/configuration.md is outdated; run `make docs`");
+}
