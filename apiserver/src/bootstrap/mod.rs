@@ -5,7 +5,7 @@
 
 mod endpoints;
 mod identity;
-mod repair;
+mod restore;
 mod roles;
 
 use std::{sync::Arc, time::Duration};
@@ -71,7 +71,7 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
         ensure_until_done(&handle, &key, &trust, &cancel),
         endpoints::run(handle.clone(), ending.clone()),
         identity::run(handle.clone(), cancel.clone()),
-        repair::run(handle.clone(), tls, cancel.clone()),
+        restore::run(handle.clone(), tls, cancel.clone()),
         repair::run(handle.clone(), node_ports, cancel.clone()),
         token_tracking::run(handle.clone(), cancel.clone()),
         dangling::run(handle.server(), cancel.clone()),
