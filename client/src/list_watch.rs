@@ -107,7 +107,7 @@ impl<S: Sink> ListWatcher<S> {
             match self.list_and_watch(&mut delay).await {
                 Ok(()) => {}
                 Err(error) if error.is_gone() => {
-                    tracing::debug!(resource = self.key.plural, "resource version expired, relisting")
+                    tracing::debug!(resource = self.key.plural, "resource version expired, relisting");
                 }
                 Err(error) => {
                     tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");

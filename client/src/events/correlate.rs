@@ -25,9 +25,6 @@ const REFILL: Duration = Duration::from_secs(300);
 /// Events, kinds of them and objects that are remembered, of each.
 const REMEMBERED_MAX: usize = 4096;
 
-/// Alias of [`CorrelatedEvent`].
-pub type Telling = CorrelatedEvent;
-
 /// An event to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorrelatedEvent {

@@ -281,7 +281,7 @@ async fn remove_sandboxes(runtime: &Arc<dyn Runtime>, sandboxes: &[Sandbox], kno
         };
         match removed.await {
             Ok(()) => {
-                tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed an orphaned pod sandbox")
+                tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed an orphaned pod sandbox");
             }
             Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove an orphaned pod sandbox"),
         }
