@@ -61,7 +61,7 @@ impl Clients {
 
     /// Adds them to a registry.
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_server_client_requests", "Requests by the API of their clients", self.requests.clone());
+        registry.register("etcd_server_client_requests", "Number of requests, by client API version", self.requests.clone());
     }
 }
 

@@ -93,8 +93,8 @@ impl Collector for Messages {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let received: fn(&Method) -> &Counter = |method| &method.received;
         for (name, help, counter) in [
-            ("grpc_server_msg_received", "Messages from clients", received),
-            ("grpc_server_msg_sent", "Messages to clients", |method| &method.sent),
+            ("grpc_server_msg_received", "Number of gRPC messages received from clients", received),
+            ("grpc_server_msg_sent", "Number of gRPC messages sent to clients", |method| &method.sent),
         ] {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for method in &self.0 {
@@ -140,17 +140,17 @@ impl Meter {
 
     /// Adds them to a registry.
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("grpc_server_started", "Calls that began", self.started.clone());
-        registry.register("grpc_server_handled", "Calls that ended", self.handled.clone());
+        registry.register("grpc_server_started", "Number of RPCs started", self.started.clone());
+        registry.register("grpc_server_handled", "Number of RPCs completed, by status code", self.handled.clone());
         registry.register_collector(Box::new(Messages(self.methods.values().chain([&self.unknown]).cloned().collect())));
-        registry.register("etcd_server_range_duration_seconds", "Time of reading keys", self.reads.seconds.clone());
+        registry.register("etcd_server_range_duration_seconds", "Latency of range requests", self.reads.seconds.clone());
         self.clients.register(registry);
         if let Some(durations) = &self.durations {
-            registry.register("grpc_server_handling_seconds", "How long calls took", durations.clone());
+            registry.register("grpc_server_handling_seconds", "Latency of RPCs", durations.clone());
         }
         let network = registry.sub_registry_with_prefix("etcd_network");
-        network.register("client_grpc_received_bytes", "Bytes from clients", self.received.clone());
-        network.register("client_grpc_sent_bytes", "Bytes to clients", self.sent.clone());
+        network.register("client_grpc_received_bytes", "Total bytes received from gRPC clients", self.received.clone());
+        network.register("client_grpc_sent_bytes", "Total bytes sent to gRPC clients", self.sent.clone());
     }
 
     /// A call begins.

@@ -11,31 +11,31 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 const GAUGES: [(&str, &str); 5] = [
-    ("etcd_debugging_store_watchers", "Watches of the second API"),
-    ("etcd_grpc_proxy_cache_hits_total", "Answers of a proxy's memory"),
-    ("etcd_grpc_proxy_cache_keys_total", "Keys in a proxy's memory"),
-    ("etcd_grpc_proxy_cache_misses_total", "Questions that a proxy's memory could not answer"),
-    ("etcd_grpc_proxy_watchers_coalescing_total", "Watches that a proxy has joined"),
+    ("etcd_debugging_store_watchers", "Number of v2 API watchers (always zero)"),
+    ("etcd_grpc_proxy_cache_hits_total", "Number of gRPC proxy cache hits (always zero)"),
+    ("etcd_grpc_proxy_cache_keys_total", "Number of keys in the gRPC proxy cache (always zero)"),
+    ("etcd_grpc_proxy_cache_misses_total", "Number of gRPC proxy cache misses (always zero)"),
+    ("etcd_grpc_proxy_watchers_coalescing_total", "Number of watchers coalesced by the gRPC proxy (always zero)"),
 ];
 
 const COUNTERS: [(&str, &str); 3] = [
-    ("etcd_debugging_store_expires", "Keys of the second API whose time was over"),
-    ("etcd_debugging_store_watch_requests", "Requests of the second API to watch"),
-    ("etcd_grpc_proxy_events_coalescing", "Events that a proxy has joined"),
+    ("etcd_debugging_store_expires", "Number of expired v2 API keys (always zero)"),
+    ("etcd_debugging_store_watch_requests", "Number of v2 API watch requests (always zero)"),
+    ("etcd_grpc_proxy_events_coalescing", "Number of events coalesced by the gRPC proxy (always zero)"),
 ];
 
 /// By what was done.
 const ACTIONS: [(&str, &str, &str); 2] = [
-    ("etcd_debugging_store_reads", "Reads of the second API", "get"),
-    ("etcd_debugging_store_writes", "Writes of the second API", "set"),
+    ("etcd_debugging_store_reads", "Number of v2 API reads (always zero)", "get"),
+    ("etcd_debugging_store_writes", "Number of v2 API writes (always zero)", "set"),
 ];
 
 /// With the first upper bound; all have fourteen of them.
 const HISTOGRAMS: [(&str, &str, f64); 4] = [
-    ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Time of balancing pages", 0.001),
-    ("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Time of spilling pages", 0.001),
-    ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Time of compacting the index in memory", 0.5),
-    ("etcd_debugging_snap_save_marshalling_duration_seconds", "Time of encoding snapshots", 0.001),
+    ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Page rebalance latency (always zero)", 0.001),
+    ("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Page spill latency (always zero)", 0.001),
+    ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Index compaction pause (always zero)", 0.5),
+    ("etcd_debugging_snap_save_marshalling_duration_seconds", "Snapshot encoding latency (always zero)", 0.001),
 ];
 
 /// Adds it to a registry.

@@ -38,15 +38,15 @@ impl Default for Changes {
 impl Changes {
     /// Adds them to a registry.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_mvcc_put", "Keys put", self.puts.clone());
-        registry.register("etcd_mvcc_delete", "Keys deleted", self.deletes.clone());
+        registry.register("etcd_mvcc_put", "Number of keys written", self.puts.clone());
+        registry.register("etcd_mvcc_delete", "Number of keys deleted", self.deletes.clone());
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");
-        debugging.register("total_put_size_in_bytes", "Bytes of keys and values put", self.put_bytes.clone());
-        debugging.register("db_compaction_keys", "Versions of keys that compaction has removed", self.removed.clone());
-        debugging.register("db_compaction_last", "When compaction was done last, since 1970", self.last.clone());
+        debugging.register("total_put_size_in_bytes", "Total size of keys and values written by puts", self.put_bytes.clone());
+        debugging.register("db_compaction_keys", "Number of key versions removed by compaction", self.removed.clone());
+        debugging.register("db_compaction_last", "Unix time of the last compaction", self.last.clone());
         let (step, whole) = (self.step.clone(), self.whole.clone());
-        debugging.register("db_compaction_pause_duration_milliseconds", "Time of one step of a compaction", step);
-        debugging.register("db_compaction_total_duration_milliseconds", "Time of a whole compaction", whole);
+        debugging.register("db_compaction_pause_duration_milliseconds", "Duration of one compaction batch", step);
+        debugging.register("db_compaction_total_duration_milliseconds", "Duration of a complete compaction", whole);
     }
 }
 

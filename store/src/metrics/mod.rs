@@ -154,43 +154,47 @@ impl Metrics {
     /// Adds them to a registry.
     pub fn register(&self, registry: &mut Registry) {
         let server = registry.sub_registry_with_prefix("etcd_server");
-        server.register("has_leader", "Whether a leader is known", self.has_leader.clone());
-        server.register("is_leader", "Whether this member leads", self.is_leader.clone());
-        server.register("leader_changes_seen", "Changes of leader seen", self.leader_changes.clone());
+        server.register("has_leader", "Whether this member has a leader", self.has_leader.clone());
+        server.register("is_leader", "Whether this member is the leader", self.is_leader.clone());
+        server.register("leader_changes_seen", "Number of leader changes observed", self.leader_changes.clone());
         let committed = self.proposals_committed.clone();
-        server.register("proposals_committed_total", "Last committed entry", committed);
-        server.register("proposals_applied_total", "Last applied entry", self.proposals_applied.clone());
-        server.register("proposals_pending", "Proposals that wait", self.proposals_pending.clone());
-        server.register("proposals_failed", "Proposals that failed", self.proposals_failed.clone());
-        server.register("apply_duration_seconds", "Time of applying entries", self.apply.clone());
-        server.register("slow_apply", "Runs of entries that took longer to apply than they should", self.slow_applies.clone());
-        server.register("slow_read_indexes", "Confirmations of reads that were asked for again", self.read_indexes.slow.clone());
-        server.register("read_indexes_failed", "Reads that no quorum has confirmed", self.read_indexes.failed.clone());
-        server.register("learner_promote_successes", "Learners that were given a vote", self.promotions.succeeded.clone());
-        server.register("learner_promote_failures", "Learners that were given none", self.promotions.failed.clone());
+        server.register("proposals_committed_total", "Index of the last committed Raft entry", committed);
+        server.register("proposals_applied_total", "Index of the last applied Raft entry", self.proposals_applied.clone());
+        server.register("proposals_pending", "Number of pending proposals", self.proposals_pending.clone());
+        server.register("proposals_failed", "Number of failed proposals", self.proposals_failed.clone());
+        server.register("apply_duration_seconds", "Latency of applying Raft entries", self.apply.clone());
+        server.register("slow_apply", "Number of entry batches that were slow to apply", self.slow_applies.clone());
+        server.register("slow_read_indexes", "Number of read index requests retried", self.read_indexes.slow.clone());
+        server.register("read_indexes_failed", "Number of failed read index requests", self.read_indexes.failed.clone());
+        server.register(
+            "learner_promote_successes",
+            "Number of successful learner promotions",
+            self.promotions.succeeded.clone(),
+        );
+        server.register("learner_promote_failures", "Number of failed learner promotions", self.promotions.failed.clone());
         let disk = registry.sub_registry_with_prefix("etcd_disk");
-        disk.register("wal_fsync_duration_seconds", "Time of fsyncs of the log", self.wal_fsync.clone());
-        disk.register("wal_write_duration_seconds", "Time of writes of the log, without their fsync", self.wal_write.clone());
-        disk.register("wal_write_bytes", "Bytes written to the log", self.wal_bytes.clone());
-        disk.register("backend_commit_duration_seconds", "Time of writing the state to disk", self.state_flush.clone());
-        disk.register("backend_defrag_duration_seconds", "Time of defragmentations", self.defragment.clone());
-        disk.register("defrag_inflight", "Whether a defragmentation is under way", self.defragmenting.clone());
-        disk.register("backend_snapshot_duration_seconds", "Time of making and sending snapshots", self.snapshot.clone());
+        disk.register("wal_fsync_duration_seconds", "WAL fsync latency", self.wal_fsync.clone());
+        disk.register("wal_write_duration_seconds", "WAL write latency, excluding fsync", self.wal_write.clone());
+        disk.register("wal_write_bytes", "Total bytes written to the WAL", self.wal_bytes.clone());
+        disk.register("backend_commit_duration_seconds", "Latency of flushing the database to disk", self.state_flush.clone());
+        disk.register("backend_defrag_duration_seconds", "Duration of defragmentation", self.defragment.clone());
+        disk.register("defrag_inflight", "Whether defragmentation is in progress", self.defragmenting.clone());
+        disk.register("backend_snapshot_duration_seconds", "Time to create and send a snapshot", self.snapshot.clone());
         let mvcc = registry.sub_registry_with_prefix("etcd_mvcc");
-        mvcc.register("db_total_size_in_bytes", "Bytes of the state on disk", self.db_size.clone());
-        mvcc.register("db_total_size_in_use_in_bytes", "Bytes of keys and values", self.db_size_in_use.clone());
-        mvcc.register("hash_rev_duration_seconds", "Time of hashing what is readable at a revision", self.hash.clone());
-        mvcc.register("hash_duration_seconds", "Time of hashing everything", self.hash_all.clone());
-        mvcc.register("db_open_read_transactions", "Reads of more than a key that are under way", self.reads.clone());
+        mvcc.register("db_total_size_in_bytes", "Size of the database on disk", self.db_size.clone());
+        mvcc.register("db_total_size_in_use_in_bytes", "Size of the stored keys and values", self.db_size_in_use.clone());
+        mvcc.register("hash_rev_duration_seconds", "Latency of hashing the keyspace at a revision", self.hash.clone());
+        mvcc.register("hash_duration_seconds", "Latency of hashing the whole database", self.hash_all.clone());
+        mvcc.register("db_open_read_transactions", "Number of multi-key reads in progress", self.reads.clone());
         // A flush is what etcd does in several steps: it commits pages, writes them, and syncs a snapshot.
         for (name, help) in [
-            ("etcd_debugging_disk_backend_commit_write_duration_seconds", "Time of writing the state to disk"),
-            ("etcd_debugging_snap_save_total_duration_seconds", "Time after which the log before the state may go"),
-            ("etcd_snap_fsync_duration_seconds", "Time of writing the state to disk"),
+            ("etcd_debugging_disk_backend_commit_write_duration_seconds", "Latency of flushing the database to disk"),
+            ("etcd_debugging_snap_save_total_duration_seconds", "Latency of the flush that precedes WAL truncation"),
+            ("etcd_snap_fsync_duration_seconds", "Latency of flushing the database to disk"),
         ] {
             registry.register(name, help, self.state_flush.clone());
         }
-        registry.register("etcd_debugging_lease_ttl_total", "Seconds for which leases are granted", self.lease_ttl.clone());
+        registry.register("etcd_debugging_lease_ttl_total", "TTLs of granted leases, in seconds", self.lease_ttl.clone());
         self.served.register(registry);
         self.peers.register(registry);
         self.snapshots.register(registry);

@@ -72,12 +72,12 @@ impl Peers {
     /// Adds them to a registry.
     pub fn register(&self, registry: &mut Registry) {
         let network = registry.sub_registry_with_prefix("etcd_network");
-        network.register("peer_sent_bytes", "Bytes to peers", self.sent.clone());
-        network.register("peer_received_bytes", "Bytes from peers", self.received.clone());
-        network.register("peer_sent_failures", "Messages that did not reach a peer", self.failures.clone());
-        network.register("peer_round_trip_time_seconds", "Time from a heartbeat to its answer", self.round_trip.clone());
-        network.register("disconnected_peers", "How often a peer was no longer heard of", self.lost.clone());
+        network.register("peer_sent_bytes", "Total bytes sent to peers", self.sent.clone());
+        network.register("peer_received_bytes", "Total bytes received from peers", self.received.clone());
+        network.register("peer_sent_failures", "Number of failed sends to peers", self.failures.clone());
+        network.register("peer_round_trip_time_seconds", "Round-trip time of heartbeats to peers", self.round_trip.clone());
+        network.register("disconnected_peers", "Number of peer disconnections", self.lost.clone());
         let late = self.late_heartbeats.clone();
-        registry.register("etcd_server_heartbeat_send_failures", "Heartbeats that left too late", late);
+        registry.register("etcd_server_heartbeat_send_failures", "Number of heartbeats sent late", late);
     }
 }

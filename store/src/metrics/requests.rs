@@ -42,21 +42,21 @@ impl Served {
 
     /// Adds them to a registry.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_mvcc_range", "Reads", self.ranges.clone());
-        registry.register("etcd_mvcc_txn", "Transactions", self.transactions.clone());
+        registry.register("etcd_mvcc_range", "Number of range requests", self.ranges.clone());
+        registry.register("etcd_mvcc_txn", "Number of transactions", self.transactions.clone());
         let failures = self.failures.clone();
-        registry.register("etcd_network_server_stream_failures", "Streams of clients that have failed", failures);
+        registry.register("etcd_network_server_stream_failures", "Number of failed client streams", failures);
         // Gauges, whose names end as if they were counters.
         let debugging = registry.sub_registry_with_prefix("etcd_debugging");
-        debugging.register("mvcc_watch_stream_total", "Streams of watches that are open", self.watch_streams.clone());
-        debugging.register("mvcc_watcher_total", "Watches that are open", self.watches.clone());
-        debugging.register("mvcc_slow_watcher_total", "Watches that are behind", self.slow_watches.clone());
-        debugging.register("mvcc_pending_events_total", "Events that wait for their client", self.pending_events.clone());
-        debugging.register("mvcc_events", "Events sent to watches", self.events.clone());
-        debugging.register("lease_granted", "Leases granted", self.leases_granted.clone());
-        debugging.register("lease_revoked", "Leases that clients have ended", self.leases_revoked.clone());
-        debugging.register("lease_renewed", "Leases kept alive", self.leases_renewed.clone());
-        debugging.register("server_lease_expired", "Leases that ended by themselves", self.leases_expired.clone());
+        debugging.register("mvcc_watch_stream_total", "Number of open watch streams", self.watch_streams.clone());
+        debugging.register("mvcc_watcher_total", "Number of active watchers", self.watches.clone());
+        debugging.register("mvcc_slow_watcher_total", "Number of watchers that lag behind", self.slow_watches.clone());
+        debugging.register("mvcc_pending_events_total", "Number of events queued for clients", self.pending_events.clone());
+        debugging.register("mvcc_events", "Number of events sent to watchers", self.events.clone());
+        debugging.register("lease_granted", "Number of leases granted", self.leases_granted.clone());
+        debugging.register("lease_revoked", "Number of leases revoked by clients", self.leases_revoked.clone());
+        debugging.register("lease_renewed", "Number of lease renewals", self.leases_renewed.clone());
+        debugging.register("server_lease_expired", "Number of expired leases", self.leases_expired.clone());
     }
 }
 

@@ -53,10 +53,10 @@ impl Direction {
 
     fn register(&self, name: &str, registry: &mut Registry) {
         let network = registry.sub_registry_with_prefix(format!("etcd_network_snapshot_{name}"));
-        network.register("success", "Snapshots that arrived", self.succeeded.clone());
-        network.register("failures", "Snapshots that did not arrive", self.failed.clone());
-        network.register("inflights_total", "Snapshots under way", self.under_way.clone());
-        network.register("total_duration_seconds", "Time of snapshots on their way", self.seconds.clone());
+        network.register("success", "Number of successful snapshot transfers", self.succeeded.clone());
+        network.register("failures", "Number of failed snapshot transfers", self.failed.clone());
+        network.register("inflights_total", "Number of snapshot transfers in progress", self.under_way.clone());
+        network.register("total_duration_seconds", "Duration of snapshot transfers", self.seconds.clone());
     }
 }
 
@@ -91,10 +91,10 @@ impl Snapshots {
         self.sent.register("send", registry);
         self.received.register("receive", registry);
         let applying = self.applying.clone();
-        registry.register("etcd_server_snapshot_apply_in_progress_total", "Whether a snapshot is taken over", applying);
+        registry.register("etcd_server_snapshot_apply_in_progress_total", "Whether a snapshot is being applied", applying);
         let database = registry.sub_registry_with_prefix("etcd_snap_db");
-        database.register("save_total_duration_seconds", "Time of receiving and writing a snapshot", self.saved.clone());
-        database.register("fsync_duration_seconds", "Time of syncing a snapshot that was received", self.synced.clone());
+        database.register("save_total_duration_seconds", "Time to receive and write a snapshot", self.saved.clone());
+        database.register("fsync_duration_seconds", "Fsync latency of a received snapshot", self.synced.clone());
     }
 }
 
