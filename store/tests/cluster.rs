@@ -189,6 +189,9 @@ async fn a_member_of_a_new_cluster_may_be_late_but_not_lose_its_data() {
     cluster.start_member(0).await;
     cluster.start_member(1).await;
     cluster.member(0).put(put("a", "1")).await.unwrap();
+    let mut late = cluster.options(2);
+    late.initial_cluster_state = kontiki_store::ClusterState::Existing;
+    kontiki_store::Service::refuse_wiped_member(&late).await.unwrap();
     cluster.start_member(2).await;
     let introduced = async {
         while cluster.member(0).members().iter().any(|member| member.client_ur_ls.is_empty()) {
@@ -202,6 +205,11 @@ async fn a_member_of_a_new_cluster_may_be_late_but_not_lose_its_data() {
         let refused = cluster.try_start_member(2).await.unwrap_err().to_string();
         assert!(refused.contains("has already been bootstrapped"), "{refused}");
     }
+
+    let mut joining = cluster.options(2);
+    joining.initial_cluster_state = kontiki_store::ClusterState::Existing;
+    let refused = kontiki_store::Service::refuse_wiped_member(&joining).await.unwrap_err().to_string();
+    assert!(refused.contains("has already been bootstrapped"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

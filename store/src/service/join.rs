@@ -72,3 +72,26 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
     }
     Err(StartError::Options(format!("cannot fetch cluster info from peer urls: {last}")))
 }
+
+/// Fails if a member that joins without data would take the ID of one that has already run.
+pub async fn refuse_wiped(options: &Options) -> Result<(), StartError> {
+    let has_etcd_data = options.data_dir.join("member").exists();
+    if !identity::joins(options) || has_etcd_data || identity::read(&options.data_dir)?.is_some() {
+        return Ok(());
+    }
+    let connector = Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?;
+    let member = identity(options, connector.clone()).await?.member_id;
+    let others = options.initial_cluster.iter().filter(|(name, _)| *name != options.name);
+    let has_started = futures::future::join_all(others.map(|(_, url)| {
+        let mut peer = PeerClient::new(connector.channel(url));
+        async move {
+            let request = peer.started(wire_pb::StartedRequest { member, peer_urls: Vec::new() });
+            Some(tokio::time::timeout(ANSWER_TIMEOUT, request).await.ok()?.ok()?.into_inner().started)
+        }
+    }));
+    match has_started.await.into_iter().flatten().max() {
+        Some(false) => Ok(()),
+        Some(true) => Err(StartError::Bootstrapped(member)),
+        None => Err(StartError::Options("no other member reported whether this one has run before".to_owned())),
+    }
+}

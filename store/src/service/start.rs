@@ -146,6 +146,12 @@ impl Service {
         Box::pin(Self::start_listening(options))
     }
 
+    /// Fails if [`Self::start`] would let a member without data join under an ID that has already been in use. Such a member has
+    /// forgotten its vote and its log. etcd allows it, so `start` does too.
+    pub async fn refuse_wiped_member(options: &Options) -> Result<(), StartError> {
+        join::refuse_wiped(options).await
+    }
+
     async fn start_listening(options: Options) -> Result<Handle, StartError> {
         let listeners = Listeners::bind(&options).await?;
         let peer_tls = options.peer_tls.as_ref().map(tls::server_config).transpose()?;

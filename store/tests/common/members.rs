@@ -49,6 +49,11 @@ impl Cluster {
     }
 
     pub async fn try_start_member(&mut self, member: usize) -> Result<(), StartError> {
+        self.members[member] = Some(Running(Service::start(self.options(member)).await?));
+        Ok(())
+    }
+
+    pub fn options(&self, member: usize) -> Options {
         let name = |member: usize| format!("m{member}");
         let (client, peer) = self.addresses[member];
         let mut options = Options::new(&name(member), self.folder.path().join(name(member)), client, peer);
@@ -60,8 +65,7 @@ impl Cluster {
         options.quota_bytes = self.quota_bytes;
         options.flush_entries = 50;
         options.keep_entries = 50;
-        self.members[member] = Some(Running(Service::start(options).await?));
-        Ok(())
+        options
     }
 
     pub async fn stop_member(&mut self, member: usize) {
