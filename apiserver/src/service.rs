@@ -4,12 +4,13 @@
 //! through [`Handle::call`] is already authenticated and skips only the first step.
 
 mod connection;
+mod extra_routes;
 mod loopback;
 mod route;
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+pub use self::extra_routes::ExtraRoutes;
 pub use crate::call::Call;
 use crate::{
     addresses::ServiceNetworks,
@@ -111,6 +113,7 @@ pub struct ApiServer {
     pub(crate) gate: Arc<Dispatcher>,
     /// Cancelled once what a cluster needs from its first moment is there.
     bootstrapped: CancellationToken,
+    extra_routes: OnceLock<Arc<dyn ExtraRoutes>>,
 }
 
 /// The way into an API server in this process. Cheap to clone.
@@ -182,6 +185,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             counters,
             gate,
             bootstrapped: CancellationToken::new(),
+            extra_routes: OnceLock::new(),
         }
     });
     loopback::connect(&server);
@@ -218,6 +222,11 @@ impl Handle {
     /// Waits for that.
     pub async fn bootstrapped(&self) {
         self.server.bootstrapped.cancelled().await;
+    }
+
+    /// Serves `routes` below `/kontiki/`. Only the first call has an effect.
+    pub fn add_routes(&self, routes: Arc<dyn ExtraRoutes>) {
+        self.server.extra_routes.get_or_init(|| routes);
     }
 }
 

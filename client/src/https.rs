@@ -112,6 +112,12 @@ impl HttpsTransport {
         Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
     }
 
+    /// Replaces the list of servers. Requests that are under way keep the old one.
+    pub fn set_servers(&self, servers: &[String]) -> Result<(), Error> {
+        self.servers.replace(Servers::parse(servers)?);
+        Ok(())
+    }
+
     /// Other connections than these, if they would begin with another certificate.
     fn renewed(&self, used: &Arc<Pool>) -> Option<Arc<Pool>> {
         let mut pool = self.pool.lock();

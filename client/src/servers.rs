@@ -5,12 +5,16 @@
 
 use std::{
     future::Future,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, Uri, request::Parts, uri::PathAndQuery};
+use parking_lot::RwLock;
 
 use crate::error::Error;
 
@@ -21,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Addresses of servers.
 pub struct Servers {
-    addresses: Vec<Uri>,
+    addresses: RwLock<Arc<[Uri]>>,
     current: AtomicUsize,
 }
 
@@ -44,7 +48,17 @@ impl Servers {
         if addresses.is_empty() {
             return Err(Error::Configuration("no API server is configured".into()));
         }
-        Ok(Self { addresses, current: AtomicUsize::new(0) })
+        Ok(Self { addresses: RwLock::new(addresses.into()), current: AtomicUsize::new(0) })
+    }
+
+    /// Takes over the addresses of `other`. The current server stays current if it is among them.
+    pub fn replace(&self, other: Self) {
+        let (mut addresses, new) = (self.addresses.write(), other.addresses.into_inner());
+        if *addresses != new {
+            let current = &addresses[self.current.load(Ordering::Relaxed) % addresses.len()];
+            self.current.store(new.iter().position(|address| address == current).unwrap_or(0), Ordering::Relaxed);
+            *addresses = new;
+        }
     }
 
     /// Sends a request to one server after the other until one answers. Who may have got it is asked to write something only once;
@@ -55,9 +69,10 @@ impl Servers {
     {
         let (method, path) = (head.method.to_string(), head.uri.path().to_owned());
         let mut server = self.current.load(Ordering::Relaxed);
-        let last = server + self.addresses.len() - 1;
+        let addresses = Arc::clone(&self.addresses.read());
+        let last = server + addresses.len() - 1;
         loop {
-            let attempt = match self.address(server, &head.uri) {
+            let attempt = match with_path(&addresses[server % addresses.len()], &head.uri) {
                 Ok(uri) => attempt(head, uri, body),
                 Err(error) => return Err(Error::Transport { method, path, message: error.to_string() }),
             };
@@ -96,12 +111,12 @@ impl Servers {
     fn pass_over(&self, server: usize) {
         let _ = self.current.compare_exchange(server, server + 1, Ordering::Relaxed, Ordering::Relaxed);
     }
+}
 
-    fn address(&self, server: usize, path: &Uri) -> Result<Uri, http::Error> {
-        let mut parts = self.addresses[server % self.addresses.len()].clone().into_parts();
-        parts.path_and_query = Some(path.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")));
-        Uri::from_parts(parts).map_err(http::Error::from)
-    }
+fn with_path(server: &Uri, path: &Uri) -> Result<Uri, http::Error> {
+    let mut parts = server.clone().into_parts();
+    parts.path_and_query = Some(path.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")));
+    Uri::from_parts(parts).map_err(http::Error::from)
 }
 
 fn attempt(head: &Parts, uri: Uri, body: &Bytes) -> Request<Bytes> {

@@ -5,13 +5,15 @@
 //! expects, a leaf certificate has the user in its common name and the groups in its organization:
 //! <https://kubernetes.io/docs/setup/best-practices/certificates/>.
 
-use std::{net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path, time::SystemTime};
 
 use anyhow::{Context, Result};
+use base64::{Engine, prelude::BASE64_STANDARD};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, date_time_ymd,
+    KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
+use serde_json::json;
 
 use crate::files::{PUBLIC, SECRET, write_atomically};
 
@@ -72,13 +74,19 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(parameters, key), pair })
     }
 
+    /// Reads `NAME.crt` and `NAME.key`.
+    pub fn read(directory: &Path, name: &str) -> Result<Self> {
+        let pair = Pair::read(directory, name)?;
+        let invalid = |extension: &str| format!("parse {}", directory.join(format!("{name}.{extension}")).display());
+        let key = KeyPair::from_pem(&pair.key).with_context(|| invalid("key"))?;
+        let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key).with_context(|| invalid("crt"))?;
+        Ok(Self { pair, issuer })
+    }
+
     /// Reads an authority, or makes and writes it where there is none.
     pub fn read_or_generate(folder: &Path, name: &str, common_name: &str) -> Result<Self> {
         if folder.join(format!("{name}.key")).exists() {
-            let pair = Pair::read(folder, name)?;
-            let key = KeyPair::from_pem(&pair.key).with_context(|| format!("parse {name}.key"))?;
-            let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key).with_context(|| format!("parse {name}.crt"))?;
-            return Ok(Self { pair, issuer });
+            return Self::read(folder, name);
         }
         let authority = Self::generate(common_name)?;
         authority.pair.write(folder, name)?;
@@ -100,7 +108,19 @@ impl Authority {
     /// Signs a certificate for a client and, where it has names or addresses, a server.
     pub fn sign(&self, leaf: &Leaf<'_>) -> Result<Pair> {
         let key = KeyPair::generate().context("generate a key")?;
+        let certificate = self.sign_leaf(leaf, &key, parameters(leaf.common_name, leaf.organizations)?)?;
+        Ok(Pair { certificate, key: key.serialize_pem() })
+    }
+
+    /// Signs a certificate like [`Self::sign`], but for a given public key and period. The key and the result are PEM.
+    pub fn issue(&self, leaf: &Leaf<'_>, public_key: &str, not_before: SystemTime, not_after: SystemTime) -> Result<String> {
+        let key = SubjectPublicKeyInfo::from_pem(public_key).context("parse the public key")?;
         let mut parameters = parameters(leaf.common_name, leaf.organizations)?;
+        (parameters.not_before, parameters.not_after) = (not_before.into(), not_after.into());
+        self.sign_leaf(leaf, &key, parameters)
+    }
+
+    fn sign_leaf(&self, leaf: &Leaf<'_>, key: &impl PublicKeyData, mut parameters: CertificateParams) -> Result<String> {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !(leaf.dns_names.is_empty() && leaf.addresses.is_empty()) {
@@ -113,8 +133,8 @@ impl Authority {
         parameters.subject_alt_names.extend(leaf.addresses.iter().map(|address| SanType::IpAddress(*address)));
         parameters.use_authority_key_identifier_extension = true;
         let certificate =
-            parameters.signed_by(&key, &self.issuer).with_context(|| format!("sign a certificate for {}", leaf.common_name))?;
-        Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+            parameters.signed_by(key, &self.issuer).with_context(|| format!("sign a certificate for {}", leaf.common_name))?;
+        Ok(certificate.pem())
     }
 }
 
@@ -122,6 +142,18 @@ impl Authority {
 pub fn service_account_key() -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate the ServiceAccount signing key")?;
     Ok((key.serialize_pem(), key.public_key_pem()))
+}
+
+/// An EncryptionConfiguration, as YAML, that encrypts Secrets with a new key and still reads unencrypted ones.
+pub fn encryption_configuration() -> Result<String> {
+    let secret = BASE64_STANDARD.encode(rand::random::<[u8; 32]>());
+    let providers = json!([{ "aesgcm": { "keys": [{ "name": "key1", "secret": secret }] } }, { "identity": {} }]);
+    let configuration = json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
+        "resources": [{ "resources": ["secrets"], "providers": providers }],
+    });
+    Ok(serde_norway::to_string(&configuration)?)
 }
 
 fn parameters(common_name: &str, organizations: &[&str]) -> Result<CertificateParams> {

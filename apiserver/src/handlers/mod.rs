@@ -19,7 +19,7 @@ pub mod read;
 pub mod scale;
 pub mod watch;
 pub mod write;
-mod yaml;
+pub mod yaml;
 mod zpages;
 
 #[cfg(test)]

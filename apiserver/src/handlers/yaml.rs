@@ -13,6 +13,7 @@ use self::{
     node::{ALREADY_SET, Node, Pass},
     source::Source,
 };
+pub use source::to_utf8;
 pub use write::encode;
 
 /// Duplicate keys that are reported: each costs another pass over the document.

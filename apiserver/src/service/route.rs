@@ -11,7 +11,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::{ApiServer, Call, connection};
+use super::{ApiServer, Call, connection, extra_routes};
 use crate::{
     admission::{self, Operation},
     aggregation,
@@ -122,7 +122,7 @@ impl ApiServer {
     /// Reads the body, unless it is passed on. Before its user may make the request it would be memory for everybody to take; now
     /// there are as many as there are seats. That of a read means nothing, and who may only read, as strangers do, would hold a
     /// seat with it.
-    async fn receive(&self, call: &mut Call) -> Result<(), Status> {
+    pub(super) async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
             && let Some(coming) = call.coming.get_mut().take()
             && !call.info.method.is_safe()
@@ -134,6 +134,11 @@ impl ApiServer {
     }
 
     async fn authorized(&self, call: &mut Call) -> Result<Response<Body>, Status> {
+        if call.info.path.starts_with(extra_routes::PREFIX)
+            && let Some(routes) = self.extra_routes.get()
+        {
+            return Box::pin(self.extra_route(routes.as_ref(), call)).await;
+        }
         self.authorize_call(call).await?;
         self.receive(call).await?;
         if let Some(extension) = self.aggregator.table().of_path(&call.info.path) {

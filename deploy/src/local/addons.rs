@@ -55,14 +55,7 @@ fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 /// default class has the same name.
 fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
-    let class = json!({
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "StorageClass",
-        "metadata": { "name": "standard", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
-        "provisioner": "kontiki.io/local",
-        "volumeBindingMode": "WaitForFirstConsumer",
-        "allowVolumeExpansion": true,
-    });
+    let class = default_storage_class();
     let offered = link::inside(&paths.link(), async move |_| {
         if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty() {
             match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
@@ -74,4 +67,17 @@ fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
         Ok(())
     });
     offered.context("create the default StorageClass")
+}
+
+/// The default StorageClass, whose volumes are directories on the node of the first consumer.
+#[must_use]
+pub fn default_storage_class() -> Value {
+    json!({
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": { "name": "standard", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
+        "provisioner": "kontiki.io/local",
+        "volumeBindingMode": "WaitForFirstConsumer",
+        "allowVolumeExpansion": true,
+    })
 }

@@ -12,7 +12,7 @@
 //! processes of another build. [`status`] collects a cluster's state and [`diagnosis`] reports its problems. [`down`] finds and
 //! removes everything by the cluster's name.
 
-mod addons;
+pub mod addons;
 pub mod cgroup;
 pub mod chaos;
 mod crash_loop;

@@ -47,7 +47,8 @@ pub fn check() -> Result<()> {
 }
 
 /// The `PATH` of a cluster's processes.
-pub(super) fn search_path() -> OsString {
+#[must_use]
+pub fn search_path() -> OsString {
     // No element contains the separator: each comes from splitting or is a constant.
     std::env::join_paths(search_directories()).unwrap_or_default()
 }

@@ -11,7 +11,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 pub use self::registries::RegistrySources;
@@ -114,14 +113,7 @@ const ENCRYPTION_HEAD: &str = "\
 fn encryption_configuration(folder: &Path) -> Result<String> {
     let path = folder.join(ENCRYPTION);
     if !path.exists() {
-        let secret = BASE64_STANDARD.encode(rand::random::<[u8; 32]>());
-        let providers = json!([{ "aesgcm": { "keys": [{ "name": "key1", "secret": secret }] } }, { "identity": {} }]);
-        let configuration = json!({
-            "apiVersion": "apiserver.config.k8s.io/v1",
-            "kind": "EncryptionConfiguration",
-            "resources": [{ "resources": ["secrets"], "providers": providers }],
-        });
-        let text = format!("{ENCRYPTION_HEAD}{}", serde_norway::to_string(&configuration)?);
+        let text = format!("{ENCRYPTION_HEAD}{}", crate::pki::encryption_configuration()?);
         write_atomically(&path, text.as_bytes(), SECRET)?;
     }
     fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))

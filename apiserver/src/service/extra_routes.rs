@@ -1,0 +1,33 @@
+//! Routes below `/kontiki/` that the program around the API server supplies, such as the one through which nodes join.
+//!
+//! They pass authentication, flow control and auditing like any request, and are authorized as non-resource URLs unless public.
+
+use futures::future::BoxFuture;
+use http::{Response, StatusCode};
+use kontiki_api::status::Status;
+use serde_json::Value;
+
+use super::{ApiServer, Call};
+use crate::response::{self, Body};
+
+/// All extra routes start with this.
+pub(super) const PREFIX: &str = "/kontiki/";
+
+/// The handler of the extra routes.
+pub trait ExtraRoutes: Send + Sync {
+    /// Whether the handler checks a request's credentials itself. The body of such a request is not read.
+    fn is_public(&self, path: &str) -> bool;
+
+    /// Returns the JSON body of a successful response.
+    fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>>;
+}
+
+impl ApiServer {
+    pub(super) async fn extra_route(&self, routes: &dyn ExtraRoutes, call: &mut Call) -> Result<Response<Body>, Status> {
+        if !routes.is_public(&call.info.path) {
+            self.authorize_call(call).await?;
+            self.receive(call).await?;
+        }
+        Ok(response::json(StatusCode::OK, &routes.respond(call).await?))
+    }
+}
