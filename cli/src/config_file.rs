@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use clap::parser::ValueSource;
 use kontiki_deploy::spec::Mount;
 use serde_json::Value;
 
@@ -69,20 +70,47 @@ fn flags(text: &str) -> Result<Vec<OsString>> {
     map.iter().map(flag).collect()
 }
 
-/// The flags of the subcommand that was called, with the values that they have, defaults included.
-pub fn flag_values(program: &clap::Command, matches: &clap::ArgMatches) -> BTreeMap<String, String> {
-    let Some((name, matches)) = matches.subcommand() else { return BTreeMap::new() };
-    let flags = program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments);
-    let entry = |flag: &clap::Arg| {
-        let values = matches.get_raw(flag.get_id().as_str()).into_iter().flatten();
-        let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
-        Some((flag.get_long()?.to_owned(), values.join(",")))
-    };
-    flags.filter_map(entry).collect()
+/// The values of a subcommand's flags, by long name.
+#[derive(Default)]
+pub struct FlagValues {
+    /// Every flag, defaults included, for `/flagz`. The join token is left out.
+    pub all: BTreeMap<String, String>,
+    sources: BTreeMap<String, ValueSource>,
+}
+
+impl FlagValues {
+    /// Those of the subcommand that was called.
+    pub fn new(program: &clap::Command, matches: &clap::ArgMatches) -> Self {
+        let mut values = Self::default();
+        let Some((name, matches)) = matches.subcommand() else { return values };
+        for flag in program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments) {
+            let (Some(long), id) = (flag.get_long().filter(|long| *long != "token"), flag.get_id().as_str()) else { continue };
+            let raw: Vec<_> = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy()).collect();
+            values.all.insert(long.to_owned(), raw.join(","));
+            values.sources.extend(matches.value_source(id).map(|source| (long.to_owned(), source)));
+        }
+        values
+    }
+
+    /// `value`, unless the flag only has its default.
+    pub fn if_set<T: Clone>(&self, flag: &str, value: &T) -> Option<T> {
+        self.sources.get(flag).filter(|source| **source != ValueSource::DefaultValue).map(|_| value.clone())
+    }
+
+    /// Fails if a flag of the group `G` is on the command line or in the file. The environment does not count: the server and
+    /// the agent of a local node share theirs.
+    pub fn refuse<G: clap::Args>(&self, reason: &str) -> Result<()> {
+        let group = G::augment_args(clap::Command::new("group"));
+        let mut names = group.get_arguments().filter_map(clap::Arg::get_long);
+        match names.find(|name| self.sources.get(*name) == Some(&ValueSource::CommandLine)) {
+            Some(name) => bail!("--{name} {reason}"),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Flags that name a place for a process's own state, which a local node has in its own file system.
-const NODE_STATE: [&str; 4] = ["data_dir", "log_dir", "run_dir", "handover_socket"];
+const NODE_STATE: [&str; 5] = ["write_kubeconfig", "data_dir", "log_dir", "run_dir", "handover_socket"];
 
 /// The mounts that give a local node the files that environment variables name for `server`, `agent` and the TLS library.
 pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {
@@ -108,7 +136,9 @@ pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr)
     for list in ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().filter_map(|name| variable(name.as_ref())) {
         mounts.extend(std::env::split_paths(&list).map(|path| mount(&path, true)));
     }
-    mounts.retain(|mount| mount.from.is_absolute());
+    // The server and the agent have flags in common.
+    let mut seen = std::collections::BTreeSet::new();
+    mounts.retain(|mount| mount.from.is_absolute() && seen.insert(mount.from.clone()));
     mounts
 }
 
@@ -120,11 +150,12 @@ mod tests {
     #[test]
     fn every_flag_has_a_value() {
         let flag = |name: &'static str| clap::Arg::new(name).long(name);
-        let server = clap::Command::new("server").args([flag("port").default_value("1"), flag("name"), flag("none")]);
+        let server =
+            clap::Command::new("server").args([flag("port").default_value("1"), flag("name"), flag("none"), flag("token")]);
         let program = clap::Command::new("kontiki").subcommand(server);
-        let matches = program.clone().get_matches_from(["kontiki", "server", "--name", "a"]);
+        let matches = program.clone().get_matches_from(["kontiki", "server", "--name", "a", "--token", "secret"]);
         let wanted = [("name", "a"), ("none", ""), ("port", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(flag_values(&program, &matches), wanted.into());
+        assert_eq!(FlagValues::new(&program, &matches).all, wanted.into());
     }
 
     #[test]

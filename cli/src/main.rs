@@ -17,7 +17,10 @@ use kontiki_deploy::output;
 use kontiki_kubelet::open_files;
 use nix::sys::signal::SigSet;
 
-use crate::commands::node::Launch;
+use crate::commands::{
+    cluster::{self, cert, kubeconfig, member, token},
+    node::Launch,
+};
 
 /// Kubernetes on Raft: one binary that is a whole highly available cluster.
 #[derive(Parser)]
@@ -35,7 +38,7 @@ enum Command {
     Down(commands::down::Arguments),
     /// List the local clusters
     List,
-    /// Show a local cluster's health, with a remedy for each problem
+    /// Show a cluster's health, with a remedy for each problem
     Status(commands::status::Arguments),
     /// Print the server and agent logs of a local cluster's node
     Logs(commands::logs::Arguments),
@@ -45,6 +48,14 @@ enum Command {
     /// Run a worker node: kubelet, service proxy and DNS
     #[command(args_override_self = true, next_line_help = true)]
     Agent(Box<commands::agent::Arguments>),
+    /// Manage the tokens with which machines join a cluster
+    Token(cluster::Arguments<token::Command>),
+    /// List or remove the servers of a cluster
+    Member(cluster::Arguments<member::Command>),
+    /// Show or renew the certificates of a cluster's machines
+    Cert(cluster::Arguments<cert::Command>),
+    /// Create a kubeconfig for another user
+    Kubeconfig(cluster::Arguments<kubeconfig::Command>),
     /// Run a standalone API server on etcd or `kontiki store`, with kube-apiserver's flags
     Apiserver(commands::apiserver::Arguments),
     /// Run a member of an etcd-compatible store, with etcd's flags
@@ -102,7 +113,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&error),
     };
     let matches = Cli::command().get_matches_from(arguments);
-    let given = || config_file::flag_values(&Cli::command(), &matches);
+    let given = || config_file::FlagValues::new(&Cli::command(), &matches);
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     if command.is_daemon() {
         code_pages::release_periodically();
@@ -117,15 +128,19 @@ fn main() -> ExitCode {
         Command::Up(arguments) => commands::up::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
-        Command::Status(arguments) => commands::status::run(&arguments),
+        Command::Status(arguments) => commands::status::run(&arguments, &given()),
         Command::Logs(arguments) => commands::logs::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kontiki", &mut script);
             output::write(&script).map(|()| ExitCode::SUCCESS)
         }
-        Command::Server(arguments) => commands::server::run(&arguments, given()).map(|()| ExitCode::SUCCESS),
-        Command::Agent(arguments) => commands::agent::run(*arguments, given()).map(|()| ExitCode::SUCCESS),
+        Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
+        Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
+        Command::Token(arguments) => arguments.run(token::run).map(|()| ExitCode::SUCCESS),
+        Command::Member(arguments) => arguments.run(member::run).map(|()| ExitCode::SUCCESS),
+        Command::Cert(arguments) => arguments.run(cert::run).map(|()| ExitCode::SUCCESS),
+        Command::Kubeconfig(arguments) => arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS),
         Command::Apiserver(arguments) => commands::apiserver::run(&arguments),
         Command::Store(arguments) => commands::store::run(&arguments),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments).map(|()| ExitCode::SUCCESS),

@@ -34,3 +34,9 @@ pub fn in_process(server: &Handle, user: &str) -> Client {
     let transport = InProcess { server: server.clone(), user: UserInfo::authenticated(user, Vec::<String>::new()).into() };
     Client::new(Arc::new(transport), &user_agent(user.trim_start_matches("system:")))
 }
+
+/// A client of the API server in this process, with all permissions.
+pub fn in_process_admin(server: &Handle) -> Client {
+    let user = UserInfo::authenticated("system:kontiki", vec!["system:masters".to_owned()]).into();
+    Client::new(Arc::new(InProcess { server: server.clone(), user }), &user_agent("kontiki"))
+}

@@ -30,7 +30,7 @@ pub(crate) fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<Rel
 }
 
 /// Restricts a data directory to its owner: it holds the cluster's objects or the containers' files.
-pub(crate) fn restrict(directory: &Path) {
+pub fn restrict(directory: &Path) {
     if let Err(error) = fs::set_permissions(directory, fs::Permissions::from_mode(0o700)) {
         tracing::warn!(directory = %directory.display(), %error, "cannot restrict the data directory; other users may read it");
     }

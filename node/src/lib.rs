@@ -1,11 +1,13 @@
 //! Assembles Kontiki's components into the programs that a machine runs.
 //!
 //! [`server`], [`agent`] and [`api_server`] each have plain `Options` and a `run` that serves until its token is cancelled.
+//! [`cluster`] derives those options from `--cluster-init` or a join token, and operates such a cluster.
 //! The caller owns the process: arguments, signals, logging, the Tokio runtime and the rustls crypto provider.
 
 pub mod agent;
 pub mod api_server;
 mod client;
+pub mod cluster;
 pub mod files;
 pub mod server;
 pub mod systemd;

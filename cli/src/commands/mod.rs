@@ -3,11 +3,14 @@
 pub mod agent;
 pub mod apiserver;
 pub mod chaos;
+pub mod cluster;
 pub mod down;
 pub mod image;
+mod join_flags;
 pub mod list;
 pub mod logs;
 pub mod node;
+mod node_flags;
 pub mod server;
 pub mod snapshot;
 pub mod status;

@@ -11,7 +11,7 @@ use kontiki_deploy::{
     output,
 };
 
-use crate::settings;
+use crate::config_file;
 
 /// Flags of `kontiki node-launch` and `kontiki node-init`.
 #[derive(clap::Args)]

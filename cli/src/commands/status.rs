@@ -1,12 +1,15 @@
-//! `kontiki status`: reports the health of a local cluster and suggests remedies.
+//! `kontiki status`: the health of a local cluster or of one on real machines, with a remedy for each problem.
 
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
 use kontiki_deploy::{
-    local::{diagnosis, preflight, status},
+    local::{diagnosis, paths::Paths, preflight, status},
     output,
 };
+use kontiki_node::cluster::operator::{Cluster, find_kubeconfig};
+
+use crate::config_file::FlagValues;
 
 /// Flags.
 #[derive(clap::Args)]
@@ -14,10 +17,23 @@ pub struct Arguments {
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
+    /// Kubeconfig of a cluster on real machines. Without a local cluster, $KUBECONFIG or /etc/kontiki/admin.kubeconfig is the default
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
 }
 
 /// Prints it; fails if something is wrong.
-pub fn run(arguments: &Arguments) -> Result<ExitCode> {
+pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
+    let is_local = flags.if_set("name", &()).is_some() || Paths::new(&arguments.name)?.root().try_exists().unwrap_or(true);
+    let cluster = match &arguments.kubeconfig {
+        Some(path) => Some(Cluster::open(Some(path))?),
+        None if is_local => None,
+        // `kontiki down` leaves a kubeconfig without a cluster behind.
+        None => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()),
+    };
+    if let Some(cluster) = cluster {
+        return super::runtime()?.block_on(super::cluster::member::status(&cluster));
+    }
     preflight::require_root()?;
     let report = diagnosis::diagnose(&status::observe(&arguments.name)?);
     for line in &report.lines {

@@ -76,8 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         eprintln!("note: {note}");
     }
     up::run(&spec, Some(&registries))?;
-    print_allocated_ports(&spec);
-    Ok(())
+    print_allocated_ports(&spec)
 }
 
 /// Reads and validates a kind configuration, and prints its notes.
@@ -115,7 +114,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
     }
 }
 
-fn print_allocated_ports(spec: &ClusterSpec) {
+fn print_allocated_ports(spec: &ClusterSpec) -> Result<()> {
     for (node, extras) in &spec.extras {
         for port in extras.ports.iter().filter(|port| port.any_host_port) {
             let protocol = if port.udp { "udp" } else { "tcp" };
@@ -126,4 +125,5 @@ fn print_allocated_ports(spec: &ClusterSpec) {
             ))?;
         }
     }
+    Ok(())
 }

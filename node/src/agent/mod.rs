@@ -11,7 +11,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_client::{Client, https::HttpsConfig};
+use kontiki_client::{
+    Client,
+    https::{HttpsConfig, HttpsTransport},
+};
 use kontiki_kubelet::{
     cgroups::{Hierarchies, capacity},
     configuration::Configuration,
@@ -38,18 +41,33 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 ///
 /// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then returns.
 pub async fn run(options: Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+    let transport = connect(&options)?;
+    run_with(options, transport, cancel, machine_stops).await
+}
+
+/// The agent's connection to the API servers. Its holder can change the list of servers.
+pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
+    let config = HttpsConfig {
+        servers: options.servers.clone(),
+        authority_pem: read_text(&options.ca)?,
+        identity: Some(files::reloading_certificate(&options.certificate)?),
+        token_file: None,
+    };
+    Ok(Arc::new(HttpsTransport::new(config).context("create the API client")?))
+}
+
+pub(crate) async fn run_with(
+    options: Options,
+    transport: Arc<HttpsTransport>,
+    cancel: CancellationToken,
+    machine_stops: CancellationToken,
+) -> Result<()> {
     let ca = read_text(&options.ca)?;
     let certificate = files::reloading_certificate(&options.certificate)?;
     let configuration = kubelet_configuration(&options)?;
     let client_ca = configuration.client_ca.as_deref().map(read_text).transpose()?;
-    let image_credentials = credential_providers(&options)?;
-    let https = HttpsConfig {
-        servers: options.servers.clone(),
-        authority_pem: ca.clone(),
-        identity: Some(certificate.clone()),
-        token_file: None,
-    };
-    let client = Client::https(https, &client::user_agent("kubelet")).context("create the API client")?;
+    let image_credentials = credential_providers(options.credential_providers.as_ref())?;
+    let client = Client::new(transport, &client::user_agent("kubelet"));
     let (range_sender, ranges) = watch::channel(Vec::new());
     let (ready_sender, network_ready) = watch::channel(false);
     let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
@@ -126,17 +144,32 @@ pub fn image_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("images")
 }
 
+/// Reads and validates those files of [`Options`] that do not depend on the cluster.
+pub fn check_files(
+    kubelet_config: Option<&Path>,
+    registries: Option<&Path>,
+    providers: Option<&(PathBuf, PathBuf)>,
+) -> Result<()> {
+    kubelet_config.map(read_kubelet_configuration).transpose()?;
+    registries.map(Registries::read).transpose()?;
+    credential_providers(providers).map(drop)
+}
+
+fn read_kubelet_configuration(path: &Path) -> Result<Configuration> {
+    Configuration::parse(&read_text(path)?).with_context(|| format!("read {}", path.display()))
+}
+
 fn kubelet_configuration(options: &Options) -> Result<Configuration> {
     let Some(path) = &options.kubelet_config else { return Ok(Configuration::default()) };
-    let configuration = Configuration::parse(&read_text(path)?).with_context(|| format!("read {}", path.display()))?;
+    let configuration = read_kubelet_configuration(path)?;
     if let Some(domain) = configuration.cluster_domain.as_ref().filter(|domain| **domain != options.cluster_domain) {
         bail!("{}: clusterDomain {domain:?} differs from --cluster-domain {:?}", path.display(), options.cluster_domain);
     }
     Ok(configuration)
 }
 
-fn credential_providers(options: &Options) -> Result<Providers> {
-    let Some((path, plugins)) = &options.credential_providers else { return Ok(Providers::default()) };
+fn credential_providers(paths: Option<&(PathBuf, PathBuf)>) -> Result<Providers> {
+    let Some((path, plugins)) = paths else { return Ok(Providers::default()) };
     Providers::parse(&read_text(path)?, plugins).with_context(|| format!("read {}", path.display()))
 }
 

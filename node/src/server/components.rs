@@ -14,9 +14,9 @@ use crate::{
 };
 
 /// Port of kube-controller-manager.
-const CONTROLLERS_PORT: u16 = 10257;
+pub(crate) const CONTROLLERS_PORT: u16 = 10257;
 /// Port of kube-scheduler.
-const SCHEDULER_PORT: u16 = 10259;
+pub(crate) const SCHEDULER_PORT: u16 = 10259;
 
 /// Configuration of the controllers.
 pub struct ControllerOptions {

@@ -2,7 +2,7 @@
 
 mod components;
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result, anyhow};
 use kontiki_store::Service;
@@ -11,7 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::components::Components;
 pub use self::components::ControllerOptions;
-use crate::{api_server, files};
+pub(crate) use self::components::{CONTROLLERS_PORT, SCHEDULER_PORT};
+use crate::{
+    api_server,
+    files::{self, Pair},
+};
 
 /// Configuration of a server.
 pub struct Options {
@@ -23,42 +27,115 @@ pub struct Options {
     pub controllers: ControllerOptions,
 }
 
+/// The files of a server's API and controllers: named by flags, or kept by [`crate::cluster::server`].
+pub struct Credentials {
+    /// The cluster's CA certificate.
+    pub client_ca: PathBuf,
+    /// The API's serving certificate.
+    pub serving: Pair,
+    /// The key that signs ServiceAccount tokens.
+    pub service_account_key: PathBuf,
+    /// Client certificate for kubelets.
+    pub kubelet_client: Pair,
+    /// Client certificate for aggregated API servers.
+    pub proxy_client: Option<Pair>,
+    /// CA of front proxies.
+    pub front_proxy_ca: Option<PathBuf>,
+    /// CA that signs CertificateSigningRequests.
+    pub signing_ca: Option<Pair>,
+    /// An EncryptionConfiguration, and whether it is reloaded when it changes.
+    pub encryption: Option<(PathBuf, bool)>,
+}
+
 /// Runs a server until `cancel`, or until its member fails or is removed from the store; then cancels `cancel`.
 ///
 /// Every file is read before the store starts, so an invalid one leaves the data directory untouched.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
+    let api = prepare(options)?.start_store().await?.start_api(&cancel).await?;
+    if api.serve(&cancel).await? == Exit::Removed {
+        tracing::warn!("this member was permanently removed from the store; shutting down");
+    }
+    Ok(())
+}
+
+/// A server whose files have been read.
+pub(crate) struct Prepared {
+    store: kontiki_store::Options,
+    api_server: api_server::Prepared,
+    components: Components,
+}
+
+pub(crate) fn prepare(options: Options) -> Result<Prepared> {
     let Options { store, mut api_server, controllers } = options;
     api_server.entrances.components.extend(components::metrics_endpoints(api_server.advertise.ip()));
     let name = api_server.name.clone();
-    let api_server = api_server.prepare()?;
-    let components = Components::prepare(&name, controllers)?;
+    Ok(Prepared { store, api_server: api_server.prepare()?, components: Components::prepare(&name, controllers)? })
+}
 
-    let data_dir = store.data_dir.clone();
-    let store = Service::start(store).await.context("start the store")?;
-    files::restrict(&data_dir);
-    if store.is_restored() {
-        tokio::select! {
-            ready = store.ready() => ready.context("the store member failed")?,
-            () = cancel.cancelled() => {}
-        }
+impl Prepared {
+    pub(crate) async fn start_store(self) -> Result<Member> {
+        let data_dir = self.store.data_dir.clone();
+        Service::refuse_wiped_member(&self.store).await.context("start the store")?;
+        let store = Service::start(self.store).await.context("start the store")?;
+        files::restrict(&data_dir);
+        Ok(Member { store, api_server: self.api_server, components: self.components })
     }
-    let mut metrics = Registry::default();
-    store.register_metrics(&mut metrics);
-    kontiki_controllers::metrics::register(&mut metrics);
-    kontiki_scheduler::metrics::register(&mut metrics);
-    kontiki_client::metrics::register(&mut metrics);
-    let api_server = api_server.start(Arc::new(store.clone()), metrics, &cancel).await?;
-    components.start(&api_server.handle, &cancel);
-    let served = tokio::select! {
-        served = api_server.serve(&cancel) => served,
-        // The process's supervisor restarts it.
-        () = store.failed() => Err(anyhow!("the store member failed")),
-        () = store.removed() => {
-            tracing::warn!("this member was permanently removed from the store; shutting down");
-            Ok(())
+}
+
+/// A server whose store member runs.
+pub(crate) struct Member {
+    pub(crate) store: kontiki_store::Handle,
+    api_server: api_server::Prepared,
+    components: Components,
+}
+
+impl Member {
+    pub(crate) async fn start_api(self, cancel: &CancellationToken) -> Result<Started> {
+        let store = self.store;
+        if store.is_restored() {
+            tokio::select! {
+                ready = store.ready() => ready.context("the store member failed")?,
+                () = cancel.cancelled() => {}
+            }
         }
-    };
-    cancel.cancel();
-    store.shutdown().await;
-    served
+        let mut metrics = Registry::default();
+        store.register_metrics(&mut metrics);
+        kontiki_controllers::metrics::register(&mut metrics);
+        kontiki_scheduler::metrics::register(&mut metrics);
+        kontiki_client::metrics::register(&mut metrics);
+        let api_server = self.api_server.start(Arc::new(store.clone()), metrics, cancel).await?;
+        self.components.start(&api_server.handle, cancel);
+        Ok(Started { store, api_server })
+    }
+}
+
+/// A server whose components all run. The API's port is not open yet.
+pub(crate) struct Started {
+    store: kontiki_store::Handle,
+    api_server: api_server::Running,
+}
+
+/// Why a server stopped without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Cancelled,
+    Removed,
+}
+
+impl Started {
+    pub(crate) fn handle(&self) -> &kontiki_apiserver::service::Handle {
+        &self.api_server.handle
+    }
+
+    pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<Exit> {
+        let served = tokio::select! {
+            served = self.api_server.serve(cancel) => served.map(|()| Exit::Cancelled),
+            // The process's supervisor restarts it.
+            () = self.store.failed() => Err(anyhow!("the store member failed")),
+            () = self.store.removed() => Ok(Exit::Removed),
+        };
+        cancel.cancel();
+        self.store.shutdown().await;
+        served
+    }
 }

@@ -143,7 +143,7 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, worth_megabyt
         },
         () = cancel.cancelled() => return Ok(ExitCode::SUCCESS),
     };
-    super::keep_private(&folder);
+    kontiki_node::files::restrict(&folder);
     defragment(&store, worth_megabytes).await;
     let ready = async {
         if store.ready().await.is_ok() {

@@ -25,11 +25,14 @@ pub fn validate(wanted: &KindCluster) -> Result<()> {
         None => format!("--{flag}={value}"),
     });
     let command = server::Arguments::augment_args(clap::Command::new("server").no_binary_name(true));
-    let matches = command.mut_args(|flag| flag.required(false).env(None)).try_get_matches_from(arguments).map_err(|error| {
-        let text = error.to_string();
-        let summary: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
-        anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
-    })?;
+    let matches = command
+        .mut_args(|flag| flag.required(false).required_unless_present(clap::builder::Resettable::Reset).env(None))
+        .try_get_matches_from(arguments)
+        .map_err(|error| {
+            let text = error.to_string();
+            let summary: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+            anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
+        })?;
     let invalid = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
     general::Arguments::from_arg_matches(&matches)?.apply(&mut Settings::default()).map_err(invalid)?;
     let plugins = admission::Arguments { admission_control_config_file: None, ..FromArgMatches::from_arg_matches(&matches)? };

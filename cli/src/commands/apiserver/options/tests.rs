@@ -27,7 +27,7 @@ fn given(more: &[&str]) -> Result<Choice, Vec<String>> {
 
 #[test]
 fn what_kubeadm_says_is_understood() {
-    let Choice { plan, members, store_files, .. } = given(&[]).unwrap();
+    let Choice { server: plan, members, store_files, .. } = given(&[]).unwrap();
     assert_eq!(members, ["https://127.0.0.1:2379"]);
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
     assert_eq!((plan.entrances.address, plan.advertise), ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap()));

@@ -1,0 +1,174 @@
+//! The flags of a node's kubelet and proxy, which `kontiki agent` and `kontiki server` share.
+
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
+
+use anyhow::{Context, Result, bail};
+use kontiki_node::{agent, cluster::agent::Identity};
+use tokio_util::sync::CancellationToken;
+
+/// The shim executable; see `build.rs`.
+static SHIM: &[u8] = include_bytes!(env!("KONTIKI_SHIM_FILE"));
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct NodeFlags {
+    /// The node's IPv4 address, or IPV4,IPV6 for dual-stack; detected in a cluster that was joined
+    #[arg(long, env = "KONTIKI_NODE_IP")]
+    node_ip: Option<String>,
+    /// Directory for container logs
+    #[arg(long, default_value = "/var/log/pods", env = "KONTIKI_LOG_DIR")]
+    log_dir: PathBuf,
+    /// Directory for runtime state that must not survive a reboot
+    #[arg(long, default_value = "/run/kontiki", env = "KONTIKI_RUN_DIR")]
+    run_dir: PathBuf,
+    /// Parent cgroup of all pods
+    #[arg(long, default_value = "", env = "KONTIKI_CGROUP_ROOT")]
+    cgroup_root: String,
+    /// Labels to register the node with: KEY=VALUE, comma-separated
+    #[arg(long, default_value = "", env = "KONTIKI_NODE_LABELS")]
+    node_labels: String,
+    /// Taints to register the node with: KEY=VALUE:EFFECT, comma-separated
+    #[arg(long, default_value = "", env = "KONTIKI_REGISTER_WITH_TAINTS")]
+    register_with_taints: String,
+    /// Port of the kubelet API
+    #[arg(long, default_value_t = 10250, env = "KONTIKI_PORT")]
+    pub port: u16,
+    /// Registry mirrors and credentials, in the format of k3s' registries.yaml
+    #[arg(long, env = "KONTIKI_REGISTRIES_FILE")]
+    registries_file: Option<PathBuf>,
+    /// URL of an HTTP proxy for image pulls
+    #[arg(long, env = "KONTIKI_IMAGE_PROXY")]
+    image_proxy: Option<String>,
+    /// Path to a CredentialProviderConfig, which lists the plugins that supply registry credentials
+    #[arg(long, requires = "image_credential_provider_bin_dir", env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_CONFIG")]
+    image_credential_provider_config: Option<PathBuf>,
+    /// Directory of the credential provider plugins
+    #[arg(long, env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR")]
+    image_credential_provider_bin_dir: Option<PathBuf>,
+    /// The node's resolver configuration [default: the KubeletConfiguration's resolvConf, or /etc/resolv.conf]
+    #[arg(long, env = "KONTIKI_RESOLV_CONF")]
+    resolv_conf: Option<PathBuf>,
+    /// Path to a KubeletConfiguration
+    #[arg(long, env = "KONTIKI_KUBELET_CONFIG")]
+    kubelet_config: Option<PathBuf>,
+}
+
+impl NodeFlags {
+    /// The addresses of `--node-ip`; empty without it.
+    pub fn addresses(&self) -> Result<Vec<IpAddr>> {
+        self.node_ip.as_deref().map_or(Ok(Vec::new()), node_ips)
+    }
+
+    /// Checks the values and files that can be checked before the machine joins a cluster.
+    pub fn validate(&self) -> Result<()> {
+        labels(&self.node_labels)?;
+        taints(&self.register_with_taints)?;
+        agent::check_files(self.kubelet_config.as_deref(), self.registries_file.as_deref(), self.credential_providers().as_ref())
+    }
+
+    fn credential_providers(&self) -> Option<(PathBuf, PathBuf)> {
+        self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone())
+    }
+
+    pub fn options(&self, identity: Identity, data_dir: PathBuf, flags: BTreeMap<String, String>) -> Result<agent::Options> {
+        Ok(agent::Options {
+            node_name: identity.name,
+            node_ips: identity.addresses,
+            servers: identity.servers,
+            data_dir,
+            log_dir: self.log_dir.clone(),
+            run_dir: self.run_dir.clone(),
+            cgroup_root: self.cgroup_root.clone(),
+            ca: identity.ca,
+            certificate: identity.certificate,
+            labels: labels(&self.node_labels)?,
+            taints: taints(&self.register_with_taints)?,
+            cluster_dns: identity.cluster_dns,
+            cluster_cidr: identity.cluster_cidr,
+            cluster_domain: identity.cluster_domain,
+            loopback_load_balancers: None,
+            port: self.port,
+            registries_file: self.registries_file.clone(),
+            image_proxy: self.image_proxy.clone(),
+            credential_providers: self.credential_providers(),
+            resolv_conf: self.resolv_conf.clone(),
+            kubelet_config: self.kubelet_config.clone(),
+            flags,
+            shim: SHIM,
+        })
+    }
+}
+
+/// A token that is cancelled by SIGPWR, which an init sends when the machine shuts down.
+pub fn until_sigpwr() -> Result<CancellationToken> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let stops = CancellationToken::new();
+    let mut power = signal(SignalKind::from_raw(nix::libc::SIGPWR)).context("listen for SIGPWR")?;
+    let token = stops.clone();
+    tokio::spawn(async move {
+        power.recv().await;
+        token.cancel();
+    });
+    Ok(stops)
+}
+
+/// Parses an IPv4 address that an IPv6 address may follow.
+fn node_ips(list: &str) -> Result<Vec<IpAddr>> {
+    let addresses: Option<Vec<IpAddr>> = parts(list).map(|address| address.parse().ok()).collect();
+    match addresses.as_deref() {
+        Some([IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]) => Ok(addresses.unwrap_or_default()),
+        _ => bail!("--node-ip {list:?}: expected an IPv4 address, optionally followed by an IPv6 address: 10.0.0.1,fd00::1"),
+    }
+}
+
+pub fn parts(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|part| !part.is_empty())
+}
+
+fn labels(list: &str) -> Result<BTreeMap<String, String>> {
+    let label = |part: &str| match part.split_once('=') {
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+        None => bail!("--node-labels {part:?}: expected KEY=VALUE"),
+    };
+    parts(list).map(label).collect()
+}
+
+fn taints(list: &str) -> Result<Vec<(String, String, String)>> {
+    let taint = |part: &str| {
+        let parsed = part.rsplit_once(':').filter(|(_, effect)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect));
+        let Some((key, effect)) = parsed else {
+            bail!(
+                "--register-with-taints {part:?}: expected KEY=VALUE:EFFECT with the effect NoSchedule, PreferNoSchedule or NoExecute"
+            );
+        };
+        let (key, value) = key.split_once('=').unwrap_or((key, ""));
+        Ok((key.to_owned(), value.to_owned(), effect.to_owned()))
+    };
+    parts(list).map(taint).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn labels_and_taints_are_read() {
+        assert_eq!(labels("a=,b/c=d").unwrap(), BTreeMap::from([("a".into(), String::new()), ("b/c".into(), "d".into())]));
+        assert!(labels("a").is_err());
+        let control_plane = "node-role.kubernetes.io/control-plane=:NoSchedule";
+        let wanted = ("node-role.kubernetes.io/control-plane".to_owned(), String::new(), "NoSchedule".to_owned());
+        assert_eq!(taints(control_plane).unwrap(), [wanted]);
+        assert!(taints("a=b").is_err());
+        assert!(taints("a=b:Sometimes").is_err());
+    }
+
+    #[test]
+    fn a_node_has_an_address_or_one_of_each_family() {
+        assert_eq!(node_ips("10.0.0.1").unwrap().len(), 1);
+        assert_eq!(node_ips("10.0.0.1,fd00::1").unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
+        for list in ["", "fd00::1", "10.0.0.1,10.0.0.2", "10.0.0.1,x"] {
+            assert!(node_ips(list).unwrap_err().to_string().contains("--node-ip"), "{list}");
+        }
+    }
+}

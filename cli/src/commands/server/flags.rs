@@ -1,0 +1,258 @@
+//! The flags of `kontiki server`.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
+
+use crate::{
+    api_flags::{admission, authorization, general, oidc, webhooks},
+    commands::{join_flags::JoinFlags, node_flags::NodeFlags},
+    config_file::ConfigFlag,
+};
+
+/// The flags with which the server manages its own certificates and membership.
+const MANAGED: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
+
+#[derive(clap::Args)]
+#[command(
+    override_usage = "kontiki server --cluster-init [OPTIONS]\n       kontiki server --join <URL> --token <TOKEN> [OPTIONS]"
+)]
+pub struct Arguments {
+    #[command(flatten)]
+    _config: ConfigFlag,
+    /// Create a cluster at the first start, with its CAs and keys
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_parser = only_true, conflicts_with = "join", env = "KONTIKI_CLUSTER_INIT")]
+    pub(super) cluster_init: Option<bool>,
+    #[command(flatten)]
+    pub(super) join: JoinFlags,
+    /// After a lost quorum: make this stopped server the cluster's only member, with all its data, and exit
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_parser = only_true)]
+    pub(super) cluster_reset: Option<bool>,
+    #[command(flatten)]
+    pub(super) cluster: ClusterFlags,
+    /// Name of this server and its Node; the host name by default
+    #[arg(long, visible_alias = "node-name", required_unless_present_any = MANAGED, env = "KONTIKI_SERVER_NAME")]
+    pub(super) name: Option<String>,
+    /// Data directory; /var/lib/kontiki by default. With explicit certificates it holds only the store
+    #[arg(long, required_unless_present_any = MANAGED, env = "KONTIKI_DATA_DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// IP address at which clients and peers reach this server; detected by default
+    #[arg(long, required_unless_present_any = MANAGED, env = "KONTIKI_ADVERTISE_ADDRESS")]
+    pub(super) advertise_address: Option<IpAddr>,
+    /// Port of the Kubernetes API
+    #[arg(long, default_value_t = 6443, env = "KONTIKI_SECURE_PORT")]
+    pub(super) secure_port: u16,
+    /// Unix socket over which a local proxy passes accepted client connections; `kontiki up` sets it
+    #[arg(long, env = "KONTIKI_HANDOVER_SOCKET")]
+    pub(super) handover_socket: Option<PathBuf>,
+    /// The store's client port
+    #[arg(long, default_value_t = 2379, env = "KONTIKI_STORE_CLIENT_PORT")]
+    pub(super) store_client_port: u16,
+    /// The store's peer port
+    #[arg(long, default_value_t = 2380, env = "KONTIKI_STORE_PEER_PORT")]
+    pub(super) store_peer_port: u16,
+    /// Additional public or private keys that verify ServiceAccount tokens, comma-separated. To rotate the signing key, first add
+    /// the new key here on every server, and keep the old one here until its tokens have expired
+    #[arg(long, value_delimiter = ',', env = "KONTIKI_SERVICE_ACCOUNT_KEY_FILE")]
+    pub(super) service_account_key_file: Vec<PathBuf>,
+    /// Common names of trusted front proxies, comma-separated; empty allows any
+    #[arg(long, default_value = "front-proxy-client", env = "KONTIKI_REQUESTHEADER_ALLOWED_NAMES")]
+    pub(super) requestheader_allowed_names: String,
+    /// Request headers that carry the user name, comma-separated
+    #[arg(long, default_value = "X-Remote-User", env = "KONTIKI_REQUESTHEADER_USERNAME_HEADERS")]
+    pub(super) requestheader_username_headers: String,
+    /// Request headers that carry the user's UID, comma-separated
+    #[arg(long, default_value = "X-Remote-Uid", env = "KONTIKI_REQUESTHEADER_UID_HEADERS")]
+    pub(super) requestheader_uid_headers: String,
+    /// Request headers that carry the user's groups, comma-separated
+    #[arg(long, default_value = "X-Remote-Group", env = "KONTIKI_REQUESTHEADER_GROUP_HEADERS")]
+    pub(super) requestheader_group_headers: String,
+    /// Prefix of the request headers that carry a user's extra attributes
+    #[arg(long, default_value = "X-Remote-Extra-", env = "KONTIKI_REQUESTHEADER_EXTRA_HEADERS_PREFIX")]
+    pub(super) requestheader_extra_headers_prefix: String,
+    #[command(flatten)]
+    pub(super) oidc: oidc::Arguments,
+    #[command(flatten)]
+    pub(super) admission: admission::Arguments,
+    #[command(flatten)]
+    pub(super) general: general::Arguments,
+    #[command(flatten)]
+    pub(super) webhooks: webhooks::Arguments,
+    #[command(flatten)]
+    pub(super) authorization: authorization::Arguments,
+    /// Path to an audit Policy (audit.k8s.io/v1)
+    #[arg(long, env = "KONTIKI_AUDIT_POLICY_FILE")]
+    pub(super) audit_policy_file: Option<PathBuf>,
+    /// File to write audit events to, as JSON lines
+    #[arg(long, requires = "audit_policy_file", env = "KONTIKI_AUDIT_LOG_PATH")]
+    pub(super) audit_log_path: Option<PathBuf>,
+    /// Pod CIDR, or IPV4_CIDR,IPV6_CIDR for dual-stack
+    #[arg(long, default_value = "10.244.0.0/16", env = "KONTIKI_CLUSTER_CIDR")]
+    pub(super) cluster_cidr: String,
+    /// Prefix length of each node's IPv4 pod CIDR
+    #[arg(long, visible_alias = "node-cidr-mask-size-ipv4", default_value_t = 24, env = "KONTIKI_NODE_CIDR_MASK_SIZE")]
+    pub(super) node_cidr_mask_size: u8,
+    /// Prefix length of each node's IPv6 pod CIDR
+    #[arg(long, default_value_t = 64, env = "KONTIKI_NODE_CIDR_MASK_SIZE_IPV6")]
+    pub(super) node_cidr_mask_size_ipv6: u8,
+    /// Seconds without a heartbeat after which a node is marked not ready
+    #[arg(long, default_value_t = 50, env = "KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS")]
+    pub(super) node_monitor_grace_period_seconds: u64,
+    /// Failed nodes per second and zone whose pods are evicted; 0 disables eviction
+    #[arg(long, default_value_t = 0.1, env = "KONTIKI_NODE_EVICTION_RATE")]
+    pub(super) node_eviction_rate: f64,
+    /// Replaces --node-eviction-rate in a large, unhealthy zone
+    #[arg(long, default_value_t = 0.01, env = "KONTIKI_SECONDARY_NODE_EVICTION_RATE")]
+    pub(super) secondary_node_eviction_rate: f64,
+    /// Fraction of not-ready nodes at which a zone is unhealthy, from 0 to 1
+    #[arg(long, default_value_t = 0.55, env = "KONTIKI_UNHEALTHY_ZONE_THRESHOLD")]
+    pub(super) unhealthy_zone_threshold: f64,
+    /// Number of nodes above which a zone is large; eviction stops in an unhealthy zone that is not large
+    #[arg(long, default_value_t = 50, env = "KONTIKI_LARGE_CLUSTER_SIZE_THRESHOLD")]
+    pub(super) large_cluster_size_threshold: usize,
+    /// Hours that an auto-generated legacy ServiceAccount token Secret may stay unused before it is cleaned up
+    #[arg(long, default_value_t = 8760, env = "KONTIKI_LEGACY_SERVICE_ACCOUNT_TOKEN_CLEAN_UP_PERIOD_HOURS")]
+    pub(super) legacy_service_account_token_clean_up_period_hours: u64,
+    /// Service CIDR, or one for each IP family, comma-separated; the first is the default family
+    #[arg(long, default_value = "10.96.0.0/16", env = "KONTIKI_SERVICE_CLUSTER_IP_RANGE")]
+    pub(super) service_cluster_ip_range: String,
+    /// DNS suffix of Services and pods
+    #[arg(long, default_value = "cluster.local", env = "KONTIKI_CLUSTER_DOMAIN")]
+    pub(super) cluster_domain: String,
+    /// Authenticate bootstrap tokens, which are stored as Secrets in kube-system
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_ENABLE_BOOTSTRAP_TOKEN_AUTH"
+    )]
+    pub(super) enable_bootstrap_token_auth: bool,
+    #[command(flatten, next_help_heading = "The server's node")]
+    pub(super) node: NodeFlags,
+    #[command(flatten, next_help_heading = "Explicit certificates and members, instead of --cluster-init or --join")]
+    pub(super) explicit: ExplicitFlags,
+}
+
+fn only_true(text: &str) -> Result<bool, &'static str> {
+    if text == "true" { Ok(true) } else { Err("omit the setting to turn it off") }
+}
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct ClusterFlags {
+    /// Additional host names and IP addresses for the API's certificate, comma-separated
+    #[arg(long, value_delimiter = ',', value_parser = tls_san, env = "KONTIKI_TLS_SAN")]
+    pub(super) tls_san: Vec<String>,
+    /// Where to write the admin kubeconfig, with mode 0600
+    #[arg(long, value_name = "FILE", default_value = ADMIN_KUBECONFIG, env = "KONTIKI_WRITE_KUBECONFIG")]
+    pub(super) write_kubeconfig: PathBuf,
+    /// Run no kubelet, so that this server is not a node
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_AGENT")]
+    pub(super) disable_agent: bool,
+    /// An unused IPv4 address on the servers' network, which their leader holds; `none` turns it off. Joining servers inherit it
+    #[arg(long, value_name = "ADDRESS", value_parser = vip, env = "KONTIKI_CONTROL_PLANE_VIP")]
+    pub(super) control_plane_vip: Option<Vip>,
+    /// Do not give LoadBalancer Services the nodes' addresses. Joining servers inherit it
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", env = "KONTIKI_DISABLE_LOAD_BALANCER")]
+    pub(super) disable_load_balancer: Option<bool>,
+    /// Lifetime of the certificates that this server signs, at most a year
+    #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = certificate_lifetime, env = "KONTIKI_CERTIFICATE_LIFETIME")]
+    pub(super) certificate_lifetime: Duration,
+}
+
+/// `None` turns the VIP off.
+#[derive(Clone, Copy)]
+pub struct Vip(pub Option<Ipv4Addr>);
+
+fn vip(text: &str) -> Result<Vip, &'static str> {
+    if text == "none" {
+        Ok(Vip(None))
+    } else {
+        text.parse().map(|vip| Vip(Some(vip))).map_err(|_| "expected an IPv4 address or `none`")
+    }
+}
+
+fn tls_san(text: &str) -> Result<String, &'static str> {
+    let san = text.trim().to_lowercase();
+    let is_valid =
+        san.parse::<IpAddr>().is_ok() || kontiki_api::names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty();
+    if is_valid { Ok(san) } else { Err("expected a host name or an IP address") }
+}
+
+fn certificate_lifetime(text: &str) -> Result<Duration, String> {
+    let range = Duration::from_secs(5)..=CERTIFICATE_LIFETIME_MAX;
+    Some(general::duration(text)?).filter(|lifetime| range.contains(lifetime)).ok_or_else(|| "expected 5s to 8760h".to_owned())
+}
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct ExplicitFlags {
+    /// All members as NAME=PEER_URL, comma-separated
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_INITIAL_CLUSTER")]
+    pub(super) initial_cluster: Option<String>,
+    /// CA certificate of the store's members and clients
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_STORE_CA_FILE")]
+    pub(super) store_ca_file: Option<PathBuf>,
+    /// This member's client and serving certificate
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_STORE_CERT_FILE")]
+    pub(super) store_cert_file: Option<PathBuf>,
+    /// Private key for --store-cert-file
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_STORE_KEY_FILE")]
+    pub(super) store_key_file: Option<PathBuf>,
+    /// CA certificate that verifies API clients and kubelets; also published to pods as the cluster's CA
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_CLIENT_CA_FILE")]
+    pub(super) client_ca_file: Option<PathBuf>,
+    /// The API server's serving certificate
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_TLS_CERT_FILE")]
+    pub(super) tls_cert_file: Option<PathBuf>,
+    /// Private key for --tls-cert-file
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_TLS_PRIVATE_KEY_FILE")]
+    pub(super) tls_private_key_file: Option<PathBuf>,
+    /// Private key that signs ServiceAccount tokens
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_SERVICE_ACCOUNT_SIGNING_KEY_FILE")]
+    pub(super) service_account_signing_key_file: Option<PathBuf>,
+    /// Client certificate for requests to kubelets
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_KUBELET_CLIENT_CERTIFICATE_FILE")]
+    pub(super) kubelet_client_certificate_file: Option<PathBuf>,
+    /// Private key for --kubelet-client-certificate-file
+    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_KUBELET_CLIENT_KEY_FILE")]
+    pub(super) kubelet_client_key_file: Option<PathBuf>,
+    /// `new`, or `existing` for a member that was added to a running cluster and has not run before
+    #[arg(long, conflicts_with_all = MANAGED, default_value = "new", value_parser = ["new", "existing"], env = "KONTIKI_INITIAL_CLUSTER_STATE")]
+    pub(super) initial_cluster_state: String,
+    /// Client certificate for requests to aggregated API servers
+    #[arg(long, conflicts_with_all = MANAGED, requires = "proxy_client_key_file", env = "KONTIKI_PROXY_CLIENT_CERT_FILE")]
+    pub(super) proxy_client_cert_file: Option<PathBuf>,
+    /// Private key for --proxy-client-cert-file
+    #[arg(long, conflicts_with_all = MANAGED, requires = "proxy_client_cert_file", env = "KONTIKI_PROXY_CLIENT_KEY_FILE")]
+    pub(super) proxy_client_key_file: Option<PathBuf>,
+    /// CA certificate of front proxies, which may identify users in request headers to this server and to aggregated ones
+    #[arg(long, conflicts_with_all = MANAGED, env = "KONTIKI_REQUESTHEADER_CLIENT_CA_FILE")]
+    pub(super) requestheader_client_ca_file: Option<PathBuf>,
+    /// CA certificate that signs approved CertificateSigningRequests
+    #[arg(long, conflicts_with_all = MANAGED, requires = "cluster_signing_key_file", env = "KONTIKI_CLUSTER_SIGNING_CERT_FILE")]
+    pub(super) cluster_signing_cert_file: Option<PathBuf>,
+    /// Private key for --cluster-signing-cert-file
+    #[arg(long, conflicts_with_all = MANAGED, requires = "cluster_signing_cert_file", env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE")]
+    pub(super) cluster_signing_key_file: Option<PathBuf>,
+    /// Encryption at rest: path to an EncryptionConfiguration (apiserver.config.k8s.io/v1)
+    #[arg(long, conflicts_with_all = MANAGED, env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG")]
+    pub(super) encryption_provider_config: Option<PathBuf>,
+    /// Reload the EncryptionConfiguration when it changes
+    #[arg(
+        long, conflicts_with_all = MANAGED,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        requires = "encryption_provider_config",
+        env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG_AUTOMATIC_RELOAD"
+    )]
+    pub(super) encryption_provider_config_automatic_reload: bool,
+}

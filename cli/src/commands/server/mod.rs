@@ -1,0 +1,124 @@
+//! `kontiki server`: a control-plane node that creates or joins a cluster, or whose flags name its members and certificates.
+
+mod flags;
+mod options;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_deploy::output;
+use kontiki_node::{
+    cluster::{
+        self,
+        join_client::Join,
+        server::{Created, EmbeddedAgent},
+        settings::Requested,
+    },
+    server,
+};
+
+pub use self::flags::Arguments;
+use self::{flags::ClusterFlags, options::Identity};
+use super::node_flags::{NodeFlags, until_sigpwr};
+use crate::config_file::FlagValues;
+
+const DEFAULT_DATA_DIR: &str = "/var/lib/kontiki";
+
+/// Runs the server until SIGTERM or SIGINT.
+pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
+    super::start_logging();
+    let (runtime, join) = (super::server_runtime()?, arguments.join.read()?);
+    if arguments.cluster_reset.is_some() {
+        let revision = runtime.block_on(cluster::server::reset(cluster_options(arguments, flags, join)?))?;
+        output::line(format_args!("This server is now the cluster's only member, at revision {revision}."))?;
+        return output::line("Start it without --cluster-reset. The other servers must delete their data and join again.");
+    }
+    if arguments.cluster_init.is_some() || join.is_some() {
+        let options = cluster_options(arguments, flags, join)?;
+        let agent_runtime = options.kubelet_port.map(|_| super::runtime()).transpose()?;
+        return runtime.block_on(run_in_cluster(arguments, flags, options, agent_runtime.as_ref()));
+    }
+    flags.refuse::<ClusterFlags>("requires --cluster-init or --join")?;
+    flags.refuse::<NodeFlags>("requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`")?;
+    runtime.block_on(async {
+        let cancel = super::until_signal()?;
+        Box::pin(server::run(options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?, cancel))
+            .await
+    })
+}
+
+fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>) -> Result<cluster::server::Options> {
+    let cluster = &arguments.cluster;
+    if cluster.disable_agent {
+        flags.refuse::<NodeFlags>("has no effect with --disable-agent")?;
+    }
+    let mut addresses = arguments.node.addresses()?;
+    if let Some(address) = arguments.advertise_address {
+        ensure!(addresses.first().is_none_or(|first| *first == address), "--node-ip must start with --advertise-address");
+        addresses = if addresses.is_empty() { vec![address] } else { addresses };
+    }
+    let data_dir = arguments.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+    Ok(cluster::server::Options {
+        data_dir: std::path::absolute(data_dir).context("--data-dir")?,
+        name: arguments.name.clone(),
+        addresses,
+        join,
+        initial: options::cluster_settings(arguments),
+        requested: Requested {
+            cluster_cidr: flags.if_set("cluster-cidr", &arguments.cluster_cidr),
+            service_cidr: flags.if_set("service-cluster-ip-range", &arguments.service_cluster_ip_range),
+            cluster_domain: flags.if_set("cluster-domain", &arguments.cluster_domain),
+            api_port: flags.if_set("secure-port", &arguments.secure_port),
+            cluster_dns: None,
+        },
+        vip: cluster.control_plane_vip.map(|vip| vip.0),
+        load_balancer: cluster.disable_load_balancer.map(|is_disabled| !is_disabled),
+        tls_sans: cluster.tls_san.clone(),
+        certificate_lifetime: cluster.certificate_lifetime,
+        kubeconfig: std::path::absolute(&cluster.write_kubeconfig).context("--write-kubeconfig")?,
+        store_client_port: arguments.store_client_port,
+        store_peer_port: arguments.store_peer_port,
+        kubelet_port: (!cluster.disable_agent).then_some(arguments.node.port),
+    })
+}
+
+async fn run_in_cluster(
+    arguments: &Arguments,
+    flags: &FlagValues,
+    options: cluster::server::Options,
+    agent_runtime: Option<&tokio::runtime::Runtime>,
+) -> Result<()> {
+    let cancel = super::until_signal()?;
+    options::validate(arguments)?;
+    arguments.node.validate()?;
+    let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
+    let agent = |runtime: &tokio::runtime::Runtime| {
+        let (identity, data_dir) = enrolled.agent_identity()?;
+        let options = arguments.node.options(identity, data_dir, flags.all.clone())?;
+        anyhow::Ok(EmbeddedAgent { options, runtime: runtime.handle().clone(), machine_stops: until_sigpwr()? })
+    };
+    let agent = agent_runtime.map(agent).transpose()?;
+    let identity = Identity {
+        name: enrolled.name(),
+        address: enrolled.address(),
+        settings: enrolled.settings(),
+        credentials: enrolled.credentials(),
+        store: enrolled.store_options(),
+    };
+    let options = options::server(arguments, identity, flags.all.clone())?;
+    Box::pin(enrolled.run(options, agent, print_join_commands, cancel)).await
+}
+
+fn print_join_commands(created: &Created) {
+    // More users can read the journal than the server's keys, which a server token would give them.
+    let is_journal = std::env::var_os("JOURNAL_STREAM").is_some();
+    let command = |role: &str, token: &cluster::token::Token| {
+        let token = if is_journal { format!("TOKEN   # from: kontiki token create --role {role}") } else { token.to_string() };
+        format!("  kontiki {role} --join {} --token {token}", created.url)
+    };
+    let text = format!(
+        "The cluster is ready. A token is valid for 24 hours.\nTo add a server, run on its machine:\n{}\nTo add an agent:\n{}",
+        command("server", &created.server_token),
+        command("agent", &created.agent_token)
+    );
+    // A server does not stop because nobody reads its output.
+    drop(output::line(text));
+}

@@ -1,0 +1,217 @@
+//! Translates the flags of `kontiki server` to [`server::Options`].
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, bail};
+use kontiki_apiserver::{
+    Settings,
+    addresses::ServiceNetworks,
+    audit,
+    auth::{front_proxy::UserHeaders, user::Anonymous},
+    server::ListenOptions,
+};
+use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
+use kontiki_node::{
+    api_server::{self, Audit, Signing},
+    cluster,
+    server::{self, ControllerOptions, Credentials},
+};
+use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
+
+use super::Arguments;
+
+/// What comes either from explicit flags or from the server's enrollment in a cluster.
+pub struct Identity {
+    pub name: String,
+    pub address: IpAddr,
+    pub settings: cluster::settings::Settings,
+    pub credentials: Credentials,
+    pub store: StoreOptions,
+}
+
+/// The cluster-wide settings as the flags and their defaults have them.
+pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
+    cluster::settings::Settings {
+        cluster_cidr: arguments.cluster_cidr.clone(),
+        service_cidr: arguments.service_cluster_ip_range.clone(),
+        cluster_domain: arguments.cluster_domain.clone(),
+        api_port: arguments.secure_port,
+        vip: arguments.cluster.control_plane_vip.and_then(|vip| vip.0),
+        load_balancer: true,
+    }
+}
+
+/// Checks the flags and the files that they name, before the server creates or joins a cluster.
+pub fn validate(arguments: &Arguments) -> Result<()> {
+    let initial = cluster_settings(arguments);
+    ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4])).map_err(anyhow::Error::msg)?;
+    pod_networks(arguments, &initial.cluster_cidr)?;
+    settings(arguments, &issuer(&initial), BTreeMap::new())?;
+    user_headers(arguments)?;
+    audit(arguments).map(drop)
+}
+
+pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String, String>) -> Result<server::Options> {
+    let Identity { name, address, settings: cluster, credentials, store } = identity;
+    let (advertise, issuer) = (SocketAddr::new(address, cluster.api_port), issuer(&cluster));
+    let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    let headers = user_headers(arguments)?;
+    let api_server = api_server::Options {
+        name,
+        entrances: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
+        advertise,
+        service_networks: ServiceNetworks::parse(&cluster.service_cidr, address).map_err(anyhow::Error::msg)?,
+        client_ca: Some(credentials.client_ca.clone()),
+        certificate: credentials.serving,
+        named_certificates: Vec::new(),
+        signing: Signing::Local { key: credentials.service_account_key, others: arguments.service_account_key_file.clone() },
+        kubelet_client: Some(credentials.kubelet_client),
+        kubelet_ca: Some(credentials.client_ca.clone()),
+        proxy_client: credentials.proxy_client,
+        front_proxy: credentials.front_proxy_ca.map(|ca| (ca, names, headers)),
+        audit: audit(arguments)?,
+        encryption: credentials.encryption,
+        settings: settings(arguments, &issuer, flags)?,
+        issuer,
+    };
+    let controllers = ControllerOptions {
+        root_ca: credentials.client_ca,
+        signing_ca: credentials.signing_ca,
+        pod_networks: pod_networks(arguments, &cluster.cluster_cidr)?,
+        legacy_token_clean_up_period: Duration::from_secs(arguments.legacy_service_account_token_clean_up_period_hours * 3600),
+        node_monitor_grace_period: Duration::from_secs(arguments.node_monitor_grace_period_seconds),
+        eviction_rates: Rates {
+            node_eviction_rate: arguments.node_eviction_rate,
+            secondary_node_eviction_rate: arguments.secondary_node_eviction_rate,
+            unhealthy_zone_threshold: arguments.unhealthy_zone_threshold,
+            large_cluster_size_threshold: arguments.large_cluster_size_threshold,
+        },
+    };
+    Ok(server::Options { store, api_server, controllers })
+}
+
+fn issuer(cluster: &cluster::settings::Settings) -> String {
+    format!("https://kubernetes.default.svc.{}", cluster.cluster_domain)
+}
+
+fn pod_networks(arguments: &Arguments, cidrs: &str) -> Result<Vec<node_ipam::Network>> {
+    let masks = node_ipam::Masks { v4: arguments.node_cidr_mask_size, v6: arguments.node_cidr_mask_size_ipv6 };
+    node_ipam::networks(cidrs, masks).map_err(anyhow::Error::msg)
+}
+
+fn user_headers(arguments: &Arguments) -> Result<UserHeaders> {
+    let headers = UserHeaders::parse(
+        &arguments.requestheader_username_headers,
+        &arguments.requestheader_uid_headers,
+        &arguments.requestheader_group_headers,
+        &arguments.requestheader_extra_headers_prefix,
+    );
+    headers.context("--requestheader-* flags")
+}
+
+fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
+    let webhook = arguments.webhooks.audit().map_err(anyhow::Error::msg)?;
+    if arguments.audit_policy_file.is_some() && arguments.audit_log_path.is_none() && webhook.is_none() {
+        bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file");
+    }
+    let place = arguments.audit_log_path.clone().map(audit::FileSettings::new);
+    Ok(arguments.audit_policy_file.clone().map(|policy| Audit { policy, place, webhook }))
+}
+
+fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>) -> Result<Settings> {
+    let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
+    let users = arguments.oidc.clone().users(issuer).map_err(joined)?;
+    let mut settings = Settings {
+        flags,
+        bootstrap_tokens: arguments.enable_bootstrap_token_auth,
+        issuers: users.issuers,
+        issuers_file: users.file,
+        anonymous: users.anonymous.unwrap_or(Anonymous::Everywhere),
+        authorities: arguments.authorization.server_authorizers().map_err(anyhow::Error::msg)?,
+        ..Settings::default()
+    };
+    arguments.webhooks.apply_tokens(&mut settings).map_err(anyhow::Error::msg)?;
+    arguments.admission.clone().apply(&mut settings).map_err(joined)?;
+    arguments.general.clone().apply(&mut settings).map_err(joined)?;
+    Ok(settings)
+}
+
+/// The identity of a server whose flags name its members and certificates. clap requires those flags.
+pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
+    let flags = &arguments.explicit;
+    let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default();
+    let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| certificate.clone().zip(key.clone());
+    let name = arguments.name.clone().unwrap_or_default();
+    let address = arguments.advertise_address.context("--advertise-address is required")?;
+    let (client, peer) =
+        (SocketAddr::new(address, arguments.store_client_port), SocketAddr::new(address, arguments.store_peer_port));
+    let mut store = StoreOptions::new(&name, path(&arguments.data_dir), client, peer);
+    store.advertise_client_urls = vec![format!("https://{client}")];
+    for member in flags.initial_cluster.as_deref().unwrap_or_default().split(',') {
+        let (name, url) = member.split_once('=').with_context(|| format!("--initial-cluster {member:?}: expected NAME=URL"))?;
+        store.initial_cluster.push((name.to_owned(), url.to_owned()));
+    }
+    if flags.initial_cluster_state == "existing" {
+        store.initial_cluster_state = ClusterState::Existing;
+    }
+    let tls = TlsFiles::mutual(path(&flags.store_cert_file), path(&flags.store_key_file), path(&flags.store_ca_file));
+    let credentials = Credentials {
+        client_ca: path(&flags.client_ca_file),
+        serving: (path(&flags.tls_cert_file), path(&flags.tls_private_key_file)),
+        service_account_key: path(&flags.service_account_signing_key_file),
+        kubelet_client: (path(&flags.kubelet_client_certificate_file), path(&flags.kubelet_client_key_file)),
+        proxy_client: pair(&flags.proxy_client_cert_file, &flags.proxy_client_key_file),
+        front_proxy_ca: flags.requestheader_client_ca_file.clone(),
+        signing_ca: pair(&flags.cluster_signing_cert_file, &flags.cluster_signing_key_file),
+        encryption: flags
+            .encryption_provider_config
+            .clone()
+            .map(|path| (path, flags.encryption_provider_config_automatic_reload)),
+    };
+    let store = store.with_client_tls(tls.clone()).with_peer_tls(tls);
+    Ok(Identity { name, address, settings: cluster_settings(arguments), credentials, store })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    #[test]
+    fn additional_service_account_keys_are_trusted() {
+        let needed = [
+            "name",
+            "data-dir",
+            "initial-cluster",
+            "store-ca-file",
+            "store-cert-file",
+            "store-key-file",
+            "client-ca-file",
+            "tls-cert-file",
+            "tls-private-key-file",
+            "service-account-signing-key-file",
+            "kubelet-client-certificate-file",
+            "kubelet-client-key-file",
+        ];
+        let given = needed.map(|flag| format!("--{flag}=x")).into_iter();
+        let given = given.chain(["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"].map(str::to_owned));
+        let program = Program::parse_from(std::iter::once("server".to_owned()).chain(given));
+        let options =
+            server(&program.arguments, explicit_identity(&program.arguments).unwrap(), BTreeMap::new()).unwrap().api_server;
+        let Signing::Local { others, .. } = options.signing else { panic!("this server has the key") };
+        assert_eq!(others, ["old", "next"].map(PathBuf::from));
+    }
+}

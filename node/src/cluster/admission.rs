@@ -1,0 +1,179 @@
+//! Decides whether a machine may join: by its token, its addresses and its name. Pure; every refusal is a sentence for the user.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, bail, ensure};
+use jiff::{SignedDuration, Timestamp};
+
+use super::{
+    protocol::{Member, NodeIdentity, Role},
+    records::{NodeRecord, TokenRecord},
+    settings::Settings,
+    token,
+};
+
+/// How long a name is reserved for a machine whose Node does not exist.
+const RESERVATION: SignedDuration = SignedDuration::from_mins(2);
+
+/// Checks the role and the expiry of a token whose proof was correct.
+pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()> {
+    let remedy = format!("create one with `kontiki token create --role {role}`");
+    if let Some(expires) = token.expires.filter(|expires| *expires <= now) {
+        bail!("the token expired at {expires:.0}; {remedy}");
+    }
+    ensure!(token.role == role, "the token is for {}s, not for {role}s; {remedy}", token.role);
+    Ok(())
+}
+
+/// Checks the addresses that a node wants in its certificate. `of_servers` are those at which clients expect an API server.
+pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &Settings) -> Result<()> {
+    ensure!(
+        matches!(addresses, [IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]),
+        "a node needs one IPv4 address, and may have one IPv6 address"
+    );
+    for address in addresses.iter().map(IpAddr::to_canonical) {
+        ensure!(!address.is_loopback() && !address.is_unspecified(), "other machines cannot reach the address {address}");
+        let is_reserved = of_servers.contains(&address) || settings.vip.is_some_and(|vip| address == vip);
+        ensure!(!is_reserved, "the address {address} belongs to the cluster's servers");
+        settings.check_address(address)?;
+    }
+    Ok(())
+}
+
+/// What the cluster knows about a name.
+pub struct Owners<'a> {
+    pub record: Option<&'a NodeRecord>,
+    pub node_exists: bool,
+    pub members: &'a [Member],
+}
+
+/// Checks that a machine may take the name that it asks for.
+pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Timestamp) -> Result<()> {
+    let (name, address) = (&node.name, node.addresses[0]);
+    if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
+        return Ok(());
+    }
+    let is_member = |record: &NodeRecord| owners.members.iter().any(|member| member.peer.ip() == record.address);
+    let is_free = match owners.record {
+        _ if owners.members.iter().any(|member| member.name == *name) => false,
+        Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => true,
+        // A former server's name passes to a new server, which holds all the keys anyway.
+        Some(record) if record.role == Role::Server && role == Role::Server => !is_member(record),
+        Some(record) => !owners.node_exists && now.duration_since(record.joined) > RESERVATION,
+        None => !owners.node_exists,
+    };
+    ensure!(
+        is_free,
+        "the name {name} belongs to another machine; choose another with --node-name, or if that machine is gone, \
+         free the name with `kubectl delete node {name}`"
+    );
+    Ok(())
+}
+
+/// Checks that an agent still owns its name.
+pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> Result<()> {
+    let is_known = record.role == Role::Agent && (node_exists || now.duration_since(record.joined) <= RESERVATION);
+    ensure!(is_known, "the Node {} was deleted; join again with a valid token", record.name);
+    Ok(())
+}
+
+/// The member that a joining server replaces: its own former self, at the same address and with the same name or none yet.
+/// The caller checks that this member is not running.
+pub fn replaced_member<'a>(name: &str, address: IpAddr, members: &'a [Member]) -> Result<Option<&'a Member>> {
+    let mut replaced = None;
+    for member in members {
+        let (other, at) = (&member.name, member.peer.ip());
+        match (other == name, at == address) {
+            (true, false) => bail!(
+                "the name {name} belongs to the server at {at}; choose another with --node-name, or if that server is gone, \
+                 run `kontiki member remove {name}`"
+            ),
+            (false, true) if !other.is_empty() => {
+                bail!(
+                    "the address {at} belongs to the server {other}; if that server is gone, run `kontiki member remove {other}`"
+                )
+            }
+            (_, true) => replaced = Some(member),
+            (false, false) => {}
+        }
+    }
+    Ok(replaced)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::settings, *};
+
+    fn at(minute: i64) -> Timestamp {
+        Timestamp::from_second(1_800_000_000 + minute * 60).unwrap()
+    }
+
+    fn ip(last: u8) -> IpAddr {
+        [192, 0, 2, last].into()
+    }
+
+    fn record(role: Role, last: u8) -> NodeRecord {
+        let (name, secret_hash) = ("a".to_owned(), token::hash("owner"));
+        NodeRecord { name, role, address: ip(last), joined: at(0), expires: None, rotation: String::new(), secret_hash }
+    }
+
+    fn member(name: &str, last: u8) -> Member {
+        Member {
+            id: 1,
+            name: name.to_owned(),
+            peer: (ip(last), 2380).into(),
+            url: String::new(),
+            is_learner: false,
+            status: None,
+        }
+    }
+
+    #[test]
+    fn a_name_goes_only_to_its_owner_or_once_it_is_free() {
+        use Role::{Agent, Server};
+        let (agent, server) = (record(Agent, 2), record(Server, 2));
+        // The machine is at address 1 and asks for the name `a`.
+        let cases = [
+            ("unused", Agent, "new", None, false, vec![], 0, true),
+            ("a Node without a record", Agent, "new", None, true, vec![], 9, false),
+            ("a repeated join", Agent, "owner", Some(&agent), true, vec![], 9, true),
+            ("another agent's", Agent, "new", Some(&agent), true, vec![], 9, false),
+            ("another agent's, for a server", Server, "new", Some(&agent), true, vec![], 9, false),
+            ("reserved", Agent, "new", Some(&agent), false, vec![], 1, false),
+            ("a deleted Node's", Agent, "new", Some(&agent), false, vec![], 9, true),
+            ("a server's that has no Node", Agent, "new", None, false, vec![member("a", 1)], 9, false),
+            ("a server's elsewhere", Server, "new", Some(&server), true, vec![member("a", 2)], 9, false),
+            ("a joining server's", Server, "new", Some(&server), false, vec![member("", 2)], 0, false),
+            ("its own before it lost its disk", Server, "new", Some(&server), true, vec![member("a", 1)], 9, true),
+            ("a former server's", Server, "new", Some(&server), true, vec![member("b", 3)], 0, true),
+            ("a former server's, for an agent", Agent, "new", Some(&server), true, vec![], 9, false),
+            ("another server's address", Server, "new", None, false, vec![member("b", 1)], 0, false),
+        ];
+        for (case, role, secret, record, node_exists, members, minute, expected) in cases {
+            let node =
+                NodeIdentity { name: "a".into(), secret: secret.into(), addresses: vec![ip(1)], public_key: String::new() };
+            let result = check_name(&node, role, &Owners { record, node_exists, members: &members }, at(minute));
+            assert_eq!(result.is_ok(), expected, "{case}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_gets_no_certificate_for_an_address_of_the_api() {
+        let check = |list: &str| {
+            let addresses: Vec<IpAddr> = list.split_whitespace().map(|address| address.parse().unwrap()).collect();
+            check_addresses(&addresses, &[ip(1)], &settings::example())
+        };
+        check("192.0.2.2 2001:db8::2").unwrap();
+        for list in
+            ["", "192.0.2.1", "192.0.2.100", "10.43.0.1", "127.0.0.1", "192.0.2.2 ::ffff:192.0.2.1", "192.0.2.2 192.0.2.3"]
+        {
+            assert!(check(list).is_err(), "{list}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_node_cannot_renew_its_certificate() {
+        check_renewal(&record(Role::Agent, 2), true, at(9)).unwrap();
+        assert!(check_renewal(&record(Role::Agent, 2), false, at(9)).is_err());
+    }
+}

@@ -1,0 +1,246 @@
+//! An agent that joins with a token, learns the cluster's servers and renews its own certificate.
+
+use std::{
+    fs::File,
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use jiff::Timestamp;
+use kontiki_client::{Client, https::HttpsTransport};
+use kontiki_deploy::{
+    files::{PUBLIC, write_atomically},
+    pki::Pair,
+};
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    certificates::{self, Validity},
+    join_client::{self, CallError, Join, ServerUrl},
+    machine,
+    protocol::{self, Info, Issued, NodeIdentity, Role},
+    settings::{Requested, Settings},
+    sleep_with_jitter,
+    state::{self, Phase, State, StateFile},
+    tasks::firewall,
+};
+use crate::{agent, client, files};
+
+/// How often the agent asks for the list of servers and for a pending rotation.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often it checks its certificate, which takes no request.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
+pub(super) const CERTIFICATE: &str = "kubelet";
+
+/// How an agent joins.
+pub struct Options {
+    /// The agent's data directory.
+    pub data_dir: PathBuf,
+    /// The node's name; the host name by default.
+    pub name: Option<String>,
+    /// The node's addresses; if empty, the one from which it reaches the server.
+    pub addresses: Vec<IpAddr>,
+    /// The kubelet's port, which must be free.
+    pub kubelet_port: u16,
+    /// The server and the token.
+    pub join: Join,
+    /// Cluster-wide settings that flags specify.
+    pub requested: Requested,
+}
+
+/// The part of [`agent::Options`] that comes from the cluster.
+pub struct Identity {
+    /// Name of the node.
+    pub name: String,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+    /// URLs of the API servers.
+    pub servers: Vec<String>,
+    /// The cluster's CA certificate.
+    pub ca: PathBuf,
+    /// The node's certificate.
+    pub certificate: files::Pair,
+    /// Service address of the cluster DNS.
+    pub cluster_dns: Ipv4Addr,
+    /// The cluster's pod CIDRs.
+    pub cluster_cidr: String,
+    /// DNS suffix of Services and pods.
+    pub cluster_domain: String,
+}
+
+impl Identity {
+    pub(super) fn new(state: State, pki: &std::path::Path, servers: Vec<String>) -> Result<Self> {
+        let cluster_dns = state.settings.cluster_dns()?;
+        let Settings { cluster_cidr, cluster_domain, .. } = state.settings;
+        let (ca, certificate) = (pki.join("ca.crt"), certificates::paths(pki, CERTIFICATE));
+        Ok(Self {
+            name: state.name,
+            addresses: state.addresses,
+            servers,
+            ca,
+            certificate,
+            cluster_dns,
+            cluster_cidr,
+            cluster_domain,
+        })
+    }
+}
+
+/// An agent that has a certificate.
+pub struct Enrolled {
+    options: Options,
+    pki: PathBuf,
+    state: StateFile,
+    /// The addresses that the machine has now, which the certificate may lack.
+    addresses: Vec<IpAddr>,
+    _lock: File,
+}
+
+/// Joins the cluster at the first start. A later start contacts no server.
+pub async fn enroll(options: Options) -> Result<Enrolled> {
+    machine::check_can_run_pods()?;
+    let lock = machine::lock_directory(&options.data_dir)?;
+    machine::check_ports(&[(Ipv4Addr::UNSPECIFIED.into(), options.kubelet_port, "kubelet")])?;
+    let (pki, stored) = (options.data_dir.join("pki"), State::read(&options.data_dir)?);
+    let local = machine::local_addresses()?;
+    let addresses = match &stored {
+        _ if !options.addresses.is_empty() => options.addresses.clone(),
+        Some(state) if state.addresses.iter().all(|address| local.contains(address)) => state.addresses.clone(),
+        _ => vec![machine::default_address(options.join.server.resolve().await, "--node-ip")?],
+    };
+    let state = match stored {
+        Some(state) => {
+            state.check_name(options.name.as_deref())?;
+            state.settings.check(&options.requested)?;
+            options.join.check_same_cluster(&files::read_text(&pki.join("ca.crt"))?, &options.data_dir)?;
+            state
+        }
+        None => join(&options, &pki, machine::name(options.name.as_deref())?, &addresses).await?,
+    };
+    Ok(Enrolled { state: StateFile::save(&options.data_dir, state)?, options, pki, addresses, _lock: lock })
+}
+
+/// A request for a certificate, and the private key for it.
+fn identity(options: &Options, name: String, addresses: &[IpAddr]) -> Result<(NodeIdentity, String)> {
+    let (key, public_key) = certificates::generate_key()?;
+    Ok((NodeIdentity { name, secret: state::node_secret(&options.data_dir)?, addresses: addresses.to_vec(), public_key }, key))
+}
+
+async fn join(options: &Options, pki: &std::path::Path, name: String, addresses: &[IpAddr]) -> Result<State> {
+    let (node, key) = identity(options, name.clone(), addresses)?;
+    let (_, info, response) = options.join.send(Role::Agent, node, options.requested.clone()).await?;
+    let Issued { certificate, rotation } = response.issued.context("the server issued no certificate")?;
+    write_atomically(&pki.join("ca.crt"), info.ca.as_bytes(), PUBLIC)?;
+    certificates::write(pki, CERTIFICATE, &Pair { certificate, key })?;
+    let mut state = State::new(name, addresses.to_vec(), response.settings, Phase::Member);
+    (state.servers, state.epoch, state.rotation) = (info.servers, info.epoch, rotation);
+    tracing::info!(name = %state.name, "joined the cluster");
+    Ok(state)
+}
+
+impl Enrolled {
+    /// The node's identity, for [`agent::Options`].
+    pub fn identity(&self) -> Result<Identity> {
+        let mut state = self.state.get();
+        state.addresses.clone_from(&self.addresses);
+        Identity::new(state, &self.pki, self.server_urls())
+    }
+
+    /// The known servers, then the one on the command line, which may be a load balancer.
+    fn servers(&self) -> Vec<ServerUrl> {
+        let state = self.state.get();
+        let mut servers: Vec<_> = state.servers.iter().map(|address| ServerUrl::new(*address, state.settings.api_port)).collect();
+        // Each agent starts at another server, which spreads their connections.
+        let first = state.name.bytes().map(usize::from).sum::<usize>().checked_rem(servers.len());
+        servers.rotate_left(first.unwrap_or(0));
+        if !servers.contains(&self.options.join.server) {
+            servers.push(self.options.join.server.clone());
+        }
+        servers
+    }
+
+    fn server_urls(&self) -> Vec<String> {
+        self.servers().iter().map(ServerUrl::to_string).collect()
+    }
+
+    /// Runs the agent as [`agent::run`] does, and keeps its server list, its certificate and the host's firewall current.
+    pub async fn run(self, options: agent::Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+        let transport = agent::connect(&options)?;
+        let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
+        let (rotation_sender, rotation) = watch::channel(None);
+        tokio::select! {
+            result = agent::run_with(options, Arc::clone(&transport), cancel, machine_stops) => result,
+            () = self.follow_cluster(transport, rotation_sender) => Ok(()),
+            () = self.keep_certificate_current(rotation) => Ok(()),
+        }
+    }
+
+    async fn follow_cluster(&self, transport: Arc<HttpsTransport>, rotation: watch::Sender<Option<String>>) {
+        let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
+        loop {
+            let poll = async {
+                let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?;
+                let info: Info = serde_json::from_slice(&response)?;
+                ensure!(info.epoch >= self.state.get().epoch && !info.servers.is_empty(), "the server's member list is outdated");
+                self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
+                rotation.send_replace(info.rotation);
+                Ok(transport.set_servers(&self.server_urls())?)
+            };
+            // The kubelet reports an unreachable API.
+            poll.await.unwrap_or_else(|error: anyhow::Error| tracing::debug!("cannot update the list of servers: {error:#}"));
+            sleep_with_jitter(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn keep_certificate_current(&self, mut rotation: watch::Receiver<Option<String>>) {
+        let mut interval = RENEWAL_INTERVAL;
+        loop {
+            let state = self.state.get();
+            // A server that lags may report an older rotation, so each report causes one renewal at most.
+            let is_rotated = rotation.has_changed().unwrap_or(false)
+                && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
+            let validity = Validity::of_file(&certificates::path(&self.pki, CERTIFICATE)).ok();
+            let is_due = validity.is_none_or(|validity| validity.needs_renewal(Timestamp::now()));
+            if is_rotated || is_due || state.addresses != self.addresses {
+                interval = match self.renew(state.name).await {
+                    Ok(()) => RENEWAL_INTERVAL,
+                    Err(error) => {
+                        tracing::warn!("cannot renew the node's certificate: {error:#}");
+                        RENEWAL_BACKOFF_MAX.min(interval * 2)
+                    }
+                };
+            }
+            sleep_with_jitter(interval).await;
+        }
+    }
+
+    async fn renew(&self, name: String) -> Result<()> {
+        let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
+        let (node, key) = identity(&self.options, name.clone(), &self.addresses)?;
+        let mut last_error = anyhow!("no server is known");
+        for server in self.servers() {
+            let rotation = match join_client::renew(&server, &tls, &node).await {
+                Ok(Issued { certificate, rotation }) => {
+                    certificates::write(&self.pki, CERTIFICATE, &Pair { certificate, key })?;
+                    rotation
+                }
+                Err(CallError::Refused(reason)) if self.options.join.token.is_some() => {
+                    join(&self.options, &self.pki, name, &self.addresses).await.context(reason)?.rotation
+                }
+                Err(error) => {
+                    last_error = anyhow!("{server}: {error}");
+                    continue;
+                }
+            };
+            tracing::info!("renewed the node's certificate");
+            return self.state.update(|state| (state.rotation, state.addresses) = (rotation, self.addresses.clone()));
+        }
+        Err(last_error)
+    }
+}

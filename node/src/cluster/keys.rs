@@ -1,0 +1,67 @@
+//! The keys that all servers share: three CAs, the ServiceAccount signing key and the encryption key.
+
+use std::{collections::BTreeMap, path::Path};
+
+use anyhow::{Context, Result};
+use kontiki_deploy::{
+    files::{PUBLIC, SECRET, remove_if_exists, write_atomically},
+    pki::{self, Authority},
+};
+
+use crate::files::read_text;
+
+/// Signs the API's and the nodes' certificates.
+pub const CA: &str = "ca";
+/// Signs the store's members, so that no node's or user's certificate opens the store.
+pub const STORE_CA: &str = "store-ca";
+/// Signs the client certificate for aggregated API servers.
+pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
+pub const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
+pub const ENCRYPTION: &str = "encryption.yaml";
+
+const FILES: [&str; 8] = [
+    "ca.crt",
+    "ca.key",
+    "store-ca.crt",
+    "store-ca.key",
+    "front-proxy-ca.crt",
+    "front-proxy-ca.key",
+    SERVICE_ACCOUNT_KEY,
+    ENCRYPTION,
+];
+
+/// Creates the keys that `pki` lacks.
+pub fn generate(pki: &Path) -> Result<()> {
+    for (name, common_name) in [(CA, "kubernetes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")] {
+        Authority::read_or_generate(pki, name, common_name)?;
+    }
+    if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
+        write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), pki::service_account_key()?.0.as_bytes(), SECRET)?;
+    }
+    if !pki.join(ENCRYPTION).exists() {
+        write_atomically(&pki.join(ENCRYPTION), pki::encryption_configuration()?.as_bytes(), SECRET)?;
+    }
+    Ok(())
+}
+
+/// Replaces the store's CA, after which no other member can connect to this one.
+pub fn replace_store_ca(pki: &Path) -> Result<()> {
+    remove_if_exists(&pki.join("store-ca.key"))?;
+    Authority::read_or_generate(pki, STORE_CA, "kontiki-store").map(drop)
+}
+
+/// The keys as one JSON object, from file name to contents.
+pub fn export(pki: &Path) -> Result<Vec<u8>> {
+    let files = FILES.iter().map(|name| Ok((name, read_text(&pki.join(name))?))).collect::<Result<BTreeMap<_, _>>>()?;
+    Ok(serde_json::to_vec(&files)?)
+}
+
+/// Writes what [`export`] returned.
+pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
+    let files: BTreeMap<String, String> = serde_json::from_slice(bundle).context("decode the cluster's keys")?;
+    for name in FILES {
+        let contents = files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
+        write_atomically(&pki.join(name), contents.as_bytes(), if name.ends_with(".crt") { PUBLIC } else { SECRET })?;
+    }
+    Ok(())
+}

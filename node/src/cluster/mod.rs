@@ -1,0 +1,29 @@
+//! Clusters that form themselves: `--cluster-init`, `--join`, and their operation afterwards.
+//!
+//! The first [`server`] creates the cluster's keys. Other servers and [`agent`]s present a [`token`] to the `routes` that every
+//! server adds to its API port. An agent receives a node certificate; a server receives the keys and signs its own certificates.
+//! Each machine keeps what it learned in its `state` file, and the cluster keeps its `records` in Secrets. [`operator`] holds the
+//! commands that act on a running cluster.
+
+mod admission;
+pub mod agent;
+mod certificates;
+pub mod join_client;
+mod keys;
+mod machine;
+pub mod operator;
+pub mod protocol;
+mod records;
+mod routes;
+pub mod server;
+pub mod settings;
+mod state;
+mod tasks;
+pub mod token;
+
+use std::time::Duration;
+
+/// Sleeps for between three and five quarters of `interval`, so that machines that started together do not poll together.
+async fn sleep_with_jitter(interval: Duration) {
+    tokio::time::sleep(interval.mul_f64(rand::random_range(0.75..1.25))).await;
+}

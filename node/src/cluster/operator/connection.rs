@@ -1,0 +1,118 @@
+//! Finds and reads the operator's kubeconfig, and writes new ones.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::HeaderValue;
+use kontiki_api::kubeconfig::{self, Kubeconfig, User};
+use kontiki_client::{
+    Client,
+    https::{self, HttpsConfig, HttpsTransport},
+    transport::{ResponseBody, Transport},
+};
+use kontiki_deploy::pki::Pair;
+use serde_json::json;
+
+use crate::{client, files};
+
+/// Where a server writes the admin kubeconfig by default.
+pub const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
+/// Name of the cluster and the context in the kubeconfigs that are written here.
+const NAME: &str = "kontiki";
+
+/// The first existing file of `$KUBECONFIG` if that is set; otherwise [`ADMIN_KUBECONFIG`] if it exists.
+#[must_use]
+pub fn find_kubeconfig() -> Option<PathBuf> {
+    match std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        Some(list) => std::env::split_paths(&list).find(|path| path.exists()),
+        None => Some(PathBuf::from(ADMIN_KUBECONFIG)).filter(|path| path.exists()),
+    }
+}
+
+/// A cluster, as the current context of a kubeconfig describes it.
+pub struct Cluster {
+    /// URL of its API.
+    pub url: String,
+    pub(super) client: Client,
+    pub(super) credentials: Credentials,
+}
+
+pub(super) struct Credentials {
+    pub config: HttpsConfig,
+    authorization: Option<HeaderValue>,
+}
+
+impl Credentials {
+    fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+        let inner = HttpsTransport::new(HttpsConfig { servers, ..self.config.clone() })?;
+        Ok(Client::new(Arc::new(Authorized { inner, header: self.authorization.clone() }), &client::user_agent("kontiki")))
+    }
+}
+
+impl Cluster {
+    /// Reads the kubeconfig at `path`; by default that of [`find_kubeconfig`], or else `~/.kube/config`.
+    pub fn open(path: Option<&Path>) -> Result<Self> {
+        let in_home = || {
+            let is_default = std::env::var_os("KUBECONFIG").is_none_or(|list| list.is_empty());
+            Some(std::env::home_dir()?.join(".kube/config")).filter(|path| is_default && path.exists())
+        };
+        let path = path.map(Path::to_owned).or_else(find_kubeconfig).or_else(in_home).with_context(|| {
+            format!("no kubeconfig found: run this on a server, which writes {ADMIN_KUBECONFIG}, or set --kubeconfig")
+        })?;
+        let text = files::read(&path)?;
+        Self::parse(&text, path.parent().unwrap_or(Path::new(""))).with_context(|| path.display().to_string())
+    }
+
+    fn parse(text: &[u8], directory: &Path) -> Result<Self> {
+        let read = |file: &Path| std::fs::read(directory.join(file));
+        let (cluster, user) = Kubeconfig::parse(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))?.resolve()?;
+        let is_plain = !cluster.insecure_skip_tls_verify && cluster.proxy_url.is_empty() && cluster.tls_server_name.is_empty();
+        ensure!(is_plain, "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name");
+        let ca = cluster.ca_certificates(&read)?.context("the cluster has no certificate-authority")?;
+        let authorization = user.authorization(&read)?.map(HeaderValue::try_from).transpose().context("invalid token")?;
+        let identity = match (user.certificate(&read)?, user.key(&read)?) {
+            (Some(certificate), Some(key)) => Some(https::identity(&String::from_utf8(certificate)?, &String::from_utf8(key)?)?),
+            _ if authorization.is_some() => None,
+            _ => bail!("the user needs a client certificate or a token; credential plugins are not supported"),
+        };
+        let config = HttpsConfig { servers: Vec::new(), authority_pem: String::from_utf8(ca)?, identity, token_file: None };
+        let credentials = Credentials { config, authorization };
+        Ok(Self { client: credentials.client_of(vec![cluster.server.clone()])?, url: cluster.server, credentials })
+    }
+
+    /// A client of particular servers, with the same credentials.
+    pub(super) fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+        self.credentials.client_of(servers)
+    }
+}
+
+/// Adds an `Authorization` header, if there is one, to every request.
+struct Authorized {
+    inner: HttpsTransport,
+    header: Option<HeaderValue>,
+}
+
+#[async_trait]
+impl Transport for Authorized {
+    async fn send(&self, mut request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::Error> {
+        request.headers_mut().extend(self.header.clone().map(|value| (http::header::AUTHORIZATION, value)));
+        self.inner.send(request).await
+    }
+}
+
+/// A self-contained kubeconfig for one user with a client certificate.
+pub(in crate::cluster) fn kubeconfig_text(user: &str, url: &str, ca: &str, identity: &Pair) -> Result<String> {
+    Ok(serde_norway::to_string(&json!({
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{ "name": NAME, "cluster": kubeconfig::Cluster::new(url, ca) }],
+        "users": [{ "name": user, "user": User::with_certificate(&identity.certificate, &identity.key) }],
+        "contexts": [{ "name": NAME, "context": { "cluster": NAME, "user": user } }],
+        "current-context": NAME,
+    }))?)
+}

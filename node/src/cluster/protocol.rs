@@ -1,0 +1,167 @@
+//! The paths and JSON messages below `/kontiki/v1/` on a server's API port.
+//!
+//! [`INFO`], [`JOIN`] and [`RENEW`] need no Kubernetes identity. They take their request from the [`REQUEST_HEADER`], because
+//! a server reads no body from a client that is not authorized. The other paths are authorized as non-resource URLs.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::settings::Settings;
+
+/// `GET`: [`Info`].
+pub const INFO: &str = "/kontiki/v1/info";
+/// `POST`: [`JoinRequest`] to [`JoinResponse`].
+pub const JOIN: &str = "/kontiki/v1/join";
+/// `POST`: [`NodeIdentity`] to [`Issued`].
+pub const RENEW: &str = "/kontiki/v1/renew";
+/// `GET`: a list of [`Member`]s. `POST`: [`AddMember`] to [`MemberAdded`]. `DELETE` with `/NAME` or `/ID` appended.
+pub const MEMBERS: &str = "/kontiki/v1/members";
+/// `GET`: [`ServerStatus`].
+pub const STATUS: &str = "/kontiki/v1/status";
+/// Carries a request as base64-encoded JSON.
+pub const REQUEST_HEADER: &str = "kontiki-request";
+
+/// The URL of a server's API.
+#[must_use]
+pub fn url(address: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(address, port))
+}
+
+/// What a machine runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// A worker node.
+    Agent,
+    /// A control-plane node.
+    Server,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(if *self == Self::Agent { "agent" } else { "server" })
+    }
+}
+
+impl FromStr for Role {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        [Self::Agent, Self::Server].into_iter().find(|role| role.to_string() == text).ok_or("expected agent or server")
+    }
+}
+
+/// The public facts about a cluster, as one server knows them. Available without a quorum.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Info {
+    /// The CA certificate, PEM.
+    pub ca: String,
+    /// The server's clock.
+    pub time: Timestamp,
+    /// Counts the cluster's resets. A server with a lower epoch is no longer part of it.
+    pub epoch: u64,
+    /// Addresses of the voting members.
+    pub servers: Vec<IpAddr>,
+    /// Changes when the operator asks for new certificates; absent until the server has read it.
+    pub rotation: Option<String>,
+}
+
+/// A node's claim to a name.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct NodeIdentity {
+    /// Name of the node.
+    pub name: String,
+    /// A random value that the node keeps. It owns the name, even after its certificate has expired.
+    pub secret: String,
+    /// The node's addresses, the primary one first.
+    pub addresses: Vec<IpAddr>,
+    /// The key to certify, PEM; empty for a server.
+    pub public_key: String,
+}
+
+/// A request to join.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// ID of the token.
+    pub token_id: String,
+    /// Proves knowledge of the token's secret.
+    pub proof: String,
+    /// The role to join in.
+    pub role: Role,
+    /// The joining node.
+    pub node: NodeIdentity,
+    /// Cluster-wide settings that the node's flags specify; they must match the cluster's.
+    pub settings: super::settings::Requested,
+}
+
+/// An accepted [`JoinRequest`].
+#[derive(Clone, Serialize, Deserialize)]
+pub struct JoinResponse {
+    /// The cluster-wide settings.
+    pub settings: Settings,
+    /// For an agent.
+    pub issued: Option<Issued>,
+    /// For a server: the cluster's keys, sealed with the token.
+    pub sealed_keys: Option<String>,
+}
+
+/// A node certificate.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Issued {
+    /// PEM.
+    pub certificate: String,
+    /// The [`Info::rotation`] that it satisfies.
+    pub rotation: String,
+}
+
+/// A request to add a server to the store as a learner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AddMember {
+    /// Name of the server.
+    pub name: String,
+    /// Its store's peer address.
+    pub peer: SocketAddr,
+}
+
+/// The identity of an added member.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct MemberAdded {
+    /// The store's cluster ID.
+    pub cluster_id: u64,
+    /// The new member's ID.
+    pub member_id: u64,
+}
+
+/// A member of the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Raft ID.
+    pub id: u64,
+    /// Name of the server; empty until the member has started.
+    pub name: String,
+    /// Its store's peer address.
+    pub peer: SocketAddr,
+    /// URL of its API.
+    pub url: String,
+    /// It does not vote yet.
+    pub is_learner: bool,
+    /// What the server reports; absent if it did not respond or was not asked.
+    pub status: Option<ServerStatus>,
+}
+
+/// What a server reports about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// The member that it follows, if any.
+    pub leader: Option<u64>,
+    /// The store revision that it has applied.
+    pub revision: i64,
+    /// Failures of its background tasks, such as a manifest that cannot be applied.
+    pub problems: Vec<String>,
+}

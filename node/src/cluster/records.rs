@@ -1,0 +1,141 @@
+//! What the cluster stores about tokens, nodes and rotations: one JSON record in each of several Secrets in `kube-system`.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use jiff::Timestamp;
+use kontiki_api::resources::SECRETS;
+use kontiki_client::{Client, DeleteOptions, ListParams};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use super::protocol::Role;
+
+const NAMESPACE: &str = "kube-system";
+
+/// A kind of record. The Secret is named `kontiki-KIND-KEY` and has the type `kontiki.io/KIND`.
+pub trait Record: Serialize + DeserializeOwned {
+    const KIND: &str;
+    fn key(&self) -> &str;
+}
+
+/// A join token, without its secret.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct TokenRecord {
+    /// The token's public part.
+    pub id: String,
+    /// The only role that may join with it.
+    pub role: Role,
+    /// Absent if it never expires.
+    pub expires: Option<Timestamp>,
+    pub(super) proof_hash: String,
+    pub(super) seal_key: String,
+}
+
+impl Record for TokenRecord {
+    const KIND: &str = "token";
+    fn key(&self) -> &str {
+        &self.id
+    }
+}
+
+/// The owner of a node name, and the state of its certificates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// Name of the node.
+    pub name: String,
+    /// What it runs.
+    pub role: Role,
+    /// Its primary address.
+    pub address: IpAddr,
+    /// When it claimed the name.
+    pub joined: Timestamp,
+    /// When its newest certificates expire; absent until a server has signed its own.
+    pub expires: Option<Timestamp>,
+    /// The rotation that they satisfy.
+    pub rotation: String,
+    pub(super) secret_hash: String,
+}
+
+impl Record for NodeRecord {
+    const KIND: &str = "node";
+    fn key(&self) -> &str {
+        &self.name
+    }
+}
+
+/// The operator's latest request for new certificates.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Rotation {
+    pub id: String,
+}
+
+impl Record for Rotation {
+    const KIND: &str = "rotation";
+    fn key(&self) -> &str {
+        "certificates"
+    }
+}
+
+/// The ID of the latest [`Rotation`]; empty if there was none.
+pub async fn rotation(client: &Client) -> Result<String> {
+    Ok(get::<Rotation>(client, "certificates").await?.map(|(rotation, _)| rotation.id).unwrap_or_default())
+}
+
+fn secret_name<R: Record>(key: &str) -> String {
+    format!("kontiki-{}-{key}", R::KIND)
+}
+
+fn decode<R: Record>(secret: &Value) -> Result<R> {
+    let record = || {
+        Ok::<R, anyhow::Error>(serde_json::from_slice(
+            &BASE64_STANDARD.decode(secret["data"]["record"].as_str().unwrap_or_default())?,
+        )?)
+    };
+    record().with_context(|| format!("the Secret {} in {NAMESPACE} is damaged", secret["metadata"]["name"]))
+}
+
+/// Returns a record and its resourceVersion.
+pub async fn get<R: Record>(client: &Client, key: &str) -> Result<Option<(R, String)>> {
+    match client.get::<Value>(SECRETS, NAMESPACE, &secret_name::<R>(key)).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        secret => {
+            let secret = secret?;
+            Ok(Some((decode(&secret)?, secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned())))
+        }
+    }
+}
+
+pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
+    let params = ListParams { field_selector: format!("type=kontiki.io/{}", R::KIND), ..ListParams::default() };
+    client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
+}
+
+/// Creates a record, or replaces the one with the resourceVersion `replaces`. Fails if another writer was faster.
+pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
+    let name = secret_name::<R>(record.key());
+    let mut secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": name },
+        "type": format!("kontiki.io/{}", R::KIND),
+        "data": { "record": BASE64_STANDARD.encode(serde_json::to_vec(record)?) },
+    });
+    match replaces {
+        None => client.create::<Value>(SECRETS, NAMESPACE, &secret).await?,
+        Some(version) => {
+            secret["metadata"]["resourceVersion"] = version.into();
+            client.update(SECRETS, NAMESPACE, &name, &secret).await?
+        }
+    };
+    Ok(())
+}
+
+/// Returns whether the record existed.
+pub async fn delete<R: Record>(client: &Client, key: &str) -> Result<bool> {
+    match client.delete(SECRETS, NAMESPACE, &secret_name::<R>(key), &DeleteOptions::default()).await {
+        Err(error) if error.is_not_found() => Ok(false),
+        deleted => Ok(deleted.map(|()| true)?),
+    }
+}

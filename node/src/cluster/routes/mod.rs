@@ -1,0 +1,127 @@
+//! The server side of the [`protocol`].
+
+mod join;
+mod members;
+mod rate_limit;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use kontiki_api::status::Status;
+use kontiki_apiserver::service::{Call, ExtraRoutes};
+use kontiki_deploy::pki::Authority;
+use kontiki_store::kv::Kv;
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+pub(super) use self::members::of_store;
+use self::rate_limit::RateLimit;
+use super::{
+    keys,
+    protocol::{self, Info, ServerStatus},
+    server::Running,
+};
+
+/// How long another server may take to accept a connection or to report its status.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Routes {
+    running: Arc<Running>,
+    ca: Authority,
+    failures: Mutex<RateLimit>,
+}
+
+impl Routes {
+    pub(super) fn new(running: Arc<Running>) -> Result<Self> {
+        let ca = Authority::read(&running.server.options.pki(), keys::CA)?;
+        Ok(Self { running, ca, failures: Mutex::default() })
+    }
+
+    fn info(&self) -> Info {
+        let voters = of_store(&self.running).into_iter().filter(|member| !member.is_learner);
+        Info {
+            ca: self.ca.certificate().to_owned(),
+            time: Timestamp::now(),
+            epoch: self.running.server.state.get().epoch,
+            servers: voters.map(|member| member.peer.ip()).collect(),
+            rotation: self.running.rotation.lock().clone(),
+        }
+    }
+
+    fn status(&self) -> ServerStatus {
+        let leader = self.running.store.leadership().borrow().leader_id;
+        let problems = self.running.problems.lock().values().flatten().cloned().collect();
+        ServerStatus { leader, revision: self.running.store.revision(), problems }
+    }
+
+    async fn route(&self, call: &Call) -> Result<Value, Status> {
+        let path = call.info.path.as_str();
+        let member = path.strip_prefix(protocol::MEMBERS).and_then(|rest| rest.strip_prefix('/'));
+        match (call.info.method.as_str(), path, member) {
+            ("GET", protocol::INFO, _) => encode(self.info()),
+            ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
+            ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
+            ("GET", protocol::STATUS, _) => encode(self.status()),
+            ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
+            ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
+            ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),
+            _ => Err(Status::no_such_path()),
+        }
+    }
+
+    /// Counts an attempt against its client's address until it turns out not to be denied.
+    async fn rate_limited<T>(&self, call: &Call, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let Some(peer) = call.peer else { return attempt.await };
+        if !self.failures.lock().take(peer, std::time::Instant::now()) {
+            return Err(Status::too_many_requests(&format!("too many failed attempts from {peer}"), 5));
+        }
+        let result = attempt.await;
+        match &result {
+            Err(status) if status.code == 403 => tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message),
+            _ => self.failures.lock().refund(peer),
+        }
+        result
+    }
+}
+
+impl ExtraRoutes for Routes {
+    fn is_public(&self, path: &str) -> bool {
+        matches!(path, protocol::INFO | protocol::JOIN | protocol::RENEW)
+    }
+
+    fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>> {
+        Box::pin(self.route(call))
+    }
+}
+
+/// Whether something accepts TCP connections at `address`.
+pub(super) async fn is_listening(address: SocketAddr) -> bool {
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+}
+
+fn from_header<T: DeserializeOwned>(call: &Call) -> Result<T, Status> {
+    let json = call.headers.get(protocol::REQUEST_HEADER).and_then(|value| BASE64_STANDARD.decode(value).ok());
+    decode(&json.ok_or_else(|| Status::bad_request(format!("the {} header is missing or invalid", protocol::REQUEST_HEADER)))?)
+}
+
+fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(json).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
+}
+
+fn encode(response: impl Serialize) -> Result<Value, Status> {
+    serde_json::to_value(response).map_err(|error| Status::internal_error(error.to_string()))
+}
+
+/// A denial, which the client does not retry.
+fn denied(reason: impl std::fmt::Display) -> Status {
+    Status::failure(403, "Forbidden", format!("{reason:#}"))
+}
+
+/// A failure that the client retries.
+fn unavailable(error: impl std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("{error:#}"))
+}

@@ -1,0 +1,64 @@
+//! Limits the failed join attempts of each client address, with a token bucket. Pure.
+
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+/// Attempts that may fail in a row.
+const BURST: u32 = 10;
+/// After a burst, one attempt is allowed in this time.
+const INTERVAL: Duration = Duration::from_secs(6);
+/// While this many addresses have recent failures, further addresses are turned away.
+const ADDRESSES_MAX: usize = 4096;
+
+#[derive(Default)]
+pub struct RateLimit {
+    /// When each address's bucket will be full again.
+    full_at: HashMap<IpAddr, Instant>,
+}
+
+impl RateLimit {
+    /// Takes one attempt from the bucket of `address`; returns false if it is empty.
+    pub fn take(&mut self, address: IpAddr, now: Instant) -> bool {
+        if self.full_at.len() >= ADDRESSES_MAX && !self.full_at.contains_key(&address) {
+            self.full_at.retain(|_, full_at| *full_at > now);
+            if self.full_at.len() >= ADDRESSES_MAX {
+                return false;
+            }
+        }
+        let full_at = self.full_at.entry(address).or_insert(now);
+        let next = now.max(*full_at) + INTERVAL;
+        let is_allowed = next <= now + INTERVAL * BURST;
+        if is_allowed {
+            *full_at = next;
+        }
+        is_allowed
+    }
+
+    /// Returns an attempt that did not fail.
+    pub fn refund(&mut self, address: IpAddr) {
+        if let Some(full_at) = self.full_at.get_mut(&address) {
+            *full_at = full_at.checked_sub(INTERVAL).unwrap_or(*full_at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_count_and_only_against_their_address() {
+        let (mut limit, now) = (RateLimit::default(), Instant::now());
+        let (one, other) = ([192, 0, 2, 1].into(), [192, 0, 2, 2].into());
+        for _ in 0..100 {
+            assert!(limit.take(one, now));
+            limit.refund(one);
+        }
+        assert_eq!((0..100).filter(|_| limit.take(one, now)).count(), 10);
+        assert!(limit.take(other, now));
+        assert_eq!((0..100).filter(|_| limit.take(one, now + INTERVAL)).count(), 1);
+    }
+}

@@ -1,0 +1,167 @@
+//! Makes a server a voting member of the store, and keeps a former member from running.
+
+use std::{collections::BTreeMap, fs, time::Duration};
+
+use anyhow::{Context, Result, anyhow, bail};
+use bytes::Bytes;
+use http::Method;
+use kontiki_client::Client;
+use kontiki_store::{
+    kv::Kv,
+    service::identity::{self, Begin},
+};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Enrolled;
+use crate::{
+    cluster::{
+        join_client::{self, BUSY_DEADLINE, ServerUrl},
+        protocol::{self, AddMember, Member, MemberAdded},
+        sleep_with_jitter,
+        state::Phase,
+    },
+    server::{self, Prepared},
+};
+
+/// How long a new member waits for the leader's first message.
+const CONTACT_DEADLINE: Duration = Duration::from_secs(20);
+/// How long the other servers may take to report their epoch.
+const EPOCH_DEADLINE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) fn removed_message(server: &Enrolled, cause: &str) -> String {
+    format!("{cause}; to join again, delete {} and start it with --join", server.options.directory().display())
+}
+
+/// Fails if a known server reports that the cluster was reset without this one.
+pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
+    let (state, tls) = (server.state.get(), join_client::trusting(&server.ca_certificate()?)?);
+    let is_ahead = async |address| {
+        let url = ServerUrl::new(address, state.settings.api_port);
+        let info = tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
+        (info.epoch > state.epoch).then_some(address)
+    };
+    let others = state.servers.iter().copied().filter(|address| *address != state.address());
+    match futures::future::join_all(others.map(is_ahead)).await.into_iter().flatten().next() {
+        Some(address) => bail!(removed_message(server, &format!("the cluster was reset on {address}, without this server"))),
+        None => Ok(()),
+    }
+}
+
+/// Starts the store and returns once the member votes, or with `None` after `cancel`.
+pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &CancellationToken) -> Result<Option<server::Member>> {
+    let Some(added) = cancel.run_until_cancelled(ensure_added(server)).await else { return Ok(None) };
+    added?;
+    let member = prepared.start_store().await?;
+    if server.state.get().phase != Phase::Joining {
+        return Ok(Some(member));
+    }
+    match cancel.run_until_cancelled(wait_for_promotion(server, &member.store)).await {
+        Some(Ok(())) => {
+            tracing::info!(id = format!("{:x}", member.store.member_id()), "joined the cluster as a voting member");
+            server.state.update(|state| state.phase = Phase::Member)?;
+            Ok(Some(member))
+        }
+        None => {
+            member.store.shutdown().await;
+            Ok(None)
+        }
+        Some(Err(error)) => {
+            let path = format!("{}/{:x}", protocol::MEMBERS, member.store.member_id());
+            // If this fails, the leader removes the learner later. The next start discards its data.
+            drop(cluster_client(server)?.request(Method::DELETE, path, "", Bytes::new()).await);
+            member.store.shutdown().await;
+            Err(error)
+        }
+    }
+}
+
+/// A client of the other servers.
+fn cluster_client(server: &Enrolled) -> Result<Client> {
+    let mut servers = server.state.get().other_servers();
+    servers.extend(server.options.join.iter().map(|join| join.server.to_string()));
+    server.admin_client(servers)
+}
+
+/// Gives the store an identity, unless it has one that the cluster knows or it is about to create the cluster.
+async fn ensure_added(server: &Enrolled) -> Result<()> {
+    check_epoch(server).await?;
+    let (state, directory) = (server.state.get(), server.options.store_directory());
+    match (state.phase, identity::read(&directory)?) {
+        (Phase::Creating, _) | (Phase::Member, Some(_)) => return Ok(()),
+        (Phase::Member, None) if state.other_servers().is_empty() => bail!(
+            "{} is missing and no other server has a copy; restore it, or delete {} to start an empty cluster",
+            directory.display(),
+            server.options.directory().display()
+        ),
+        (Phase::Joining, Some(known)) => {
+            // The promotion may have been committed just before a crash, so only a quorum can tell that the data is unused.
+            if !is_unknown(&cluster_client(server)?, known.member_id).await {
+                return Ok(());
+            }
+        }
+        (Phase::Member | Phase::Joining, None) => {}
+    }
+    server.state.update(|state| state.phase = Phase::Joining)?;
+    if directory.exists() {
+        fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))?;
+    }
+    let request = AddMember { name: state.name, peer: server.peer_address() };
+    let added = add(&cluster_client(server)?, &request).await.context("cannot add this server to the store")?;
+    kontiki_deploy::files::create_directory(&directory)?;
+    Ok(identity::write(
+        &directory,
+        &Begin { cluster_id: added.cluster_id, member_id: added.member_id, members: BTreeMap::new() },
+    )?)
+}
+
+/// Whether a quorum confirms that it has no member `id`.
+async fn is_unknown(client: &Client, id: u64) -> bool {
+    let response = client.request(Method::GET, format!("{}?consistent=true", protocol::MEMBERS), "", Bytes::new()).await;
+    let members = response.ok().and_then(|body| serde_json::from_slice::<Vec<Member>>(&body).ok());
+    members.is_some_and(|members| members.iter().all(|member| member.id != id))
+}
+
+async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
+    let (body, start, mut logged) = (Bytes::from(serde_json::to_vec(request)?), Instant::now(), String::new());
+    loop {
+        let error = match client.request(Method::POST, protocol::MEMBERS.to_owned(), "application/json", body.clone()).await {
+            Ok(response) => return Ok(serde_json::from_slice(&response)?),
+            Err(error) => error,
+        };
+        if error.status().is_some_and(|status| status.code < 500) || start.elapsed() > BUSY_DEADLINE {
+            return Err(error.into());
+        }
+        if error.to_string() != logged {
+            logged = error.to_string();
+            tracing::info!("retrying: {logged}");
+        }
+        sleep_with_jitter(POLL_INTERVAL * 2).await;
+    }
+}
+
+/// The leader promotes a learner that has caught up. Catching up has no deadline, since it depends on the store's size.
+async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) -> Result<()> {
+    let wait = async {
+        let mut leadership = store.leadership();
+        if tokio::time::timeout(CONTACT_DEADLINE, leadership.wait_for(|state| state.leader_id.is_some())).await.is_err() {
+            bail!("the cluster's leader cannot reach this server at {}; check the firewall", server.peer_address());
+        }
+        let mut reported = Instant::now();
+        while !store.members().iter().any(|member| member.id == store.member_id() && !member.is_learner) {
+            if reported.elapsed() > PROGRESS_INTERVAL {
+                tracing::info!(revision = store.revision(), "catching up with the leader");
+                reported = Instant::now();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = wait => result,
+        () = store.failed() => Err(anyhow!("the store member failed")),
+        () = store.removed() => Err(anyhow!("this server was removed from the cluster while it was joining")),
+    }
+}

@@ -1,0 +1,225 @@
+//! A server that creates or joins a cluster, and runs its background tasks.
+//!
+//! A start has two steps. [`enroll`] obtains the cluster's keys and settings and signs the server's certificates; the caller
+//! builds [`server::Options`] from them. [`Enrolled::run`] then adds the member to the store, so that invalid options never leave
+//! a half-added member.
+
+mod credentials;
+mod enrollment;
+mod membership;
+mod reset;
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use kontiki_client::Client;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+pub use self::{enrollment::enroll, reset::reset};
+use super::{
+    agent::Identity,
+    certificates::Validity,
+    join_client::Join,
+    protocol,
+    routes::Routes,
+    settings::{Requested, Settings},
+    state::StateFile,
+    tasks,
+    token::Token,
+};
+use crate::{agent, client, server};
+
+/// The longest lifetime of a leaf certificate, and the default.
+pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
+
+/// How a server creates or joins its cluster.
+pub struct Options {
+    /// The server keeps its state in `server/` below this directory, and its agent in `agent/`.
+    pub data_dir: PathBuf,
+    /// The server's name; the host name by default.
+    pub name: Option<String>,
+    /// The server's address, optionally followed by its node's IPv6 address; detected if empty.
+    pub addresses: Vec<IpAddr>,
+    /// The cluster to join. Without it, the first start creates one.
+    pub join: Option<Join>,
+    /// The settings of a new cluster.
+    pub initial: Settings,
+    /// Those of them that flags specify.
+    pub requested: Requested,
+    /// Replaces the stored or inherited [`Settings::vip`].
+    pub vip: Option<Option<Ipv4Addr>>,
+    /// Replaces the stored or inherited [`Settings::load_balancer`].
+    pub load_balancer: Option<bool>,
+    /// Additional names and addresses in the API's certificate.
+    pub tls_sans: Vec<String>,
+    /// Lifetime of the certificates that this server signs.
+    pub certificate_lifetime: Duration,
+    /// Where the admin kubeconfig is written.
+    pub kubeconfig: PathBuf,
+    /// The store's client port.
+    pub store_client_port: u16,
+    /// The store's peer port.
+    pub store_peer_port: u16,
+    /// The kubelet's port, unless the server runs no agent.
+    pub kubelet_port: Option<u16>,
+}
+
+impl Options {
+    pub(super) fn directory(&self) -> PathBuf {
+        self.data_dir.join("server")
+    }
+
+    pub(super) fn pki(&self) -> PathBuf {
+        self.directory().join("pki")
+    }
+
+    fn store_directory(&self) -> PathBuf {
+        self.directory().join("store")
+    }
+}
+
+/// A server that has the cluster's keys and its own certificates.
+pub struct Enrolled {
+    pub(super) options: Options,
+    pub(super) state: StateFile,
+    /// Of the certificates that it signed last.
+    pub(super) validity: Mutex<Validity>,
+    _lock: File,
+}
+
+/// The agent that runs beside a server.
+pub struct EmbeddedAgent {
+    /// Built from [`Enrolled::agent_identity`].
+    pub options: agent::Options,
+    /// A runtime of its own, so that the kubelet's work does not delay requests.
+    pub runtime: tokio::runtime::Handle,
+    /// See [`agent::run`].
+    pub machine_stops: CancellationToken,
+}
+
+/// What the first server reports once its cluster is ready for other machines.
+pub struct Created {
+    /// The URL to join.
+    pub url: String,
+    /// A token for further servers.
+    pub server_token: Token,
+    /// A token for agents.
+    pub agent_token: Token,
+}
+
+/// What the routes and the background tasks of a running server share.
+pub(super) struct Running {
+    pub server: Enrolled,
+    pub store: kontiki_store::Handle,
+    /// An in-process client with all permissions.
+    pub client: Client,
+    /// The latest rotation, once it has been read.
+    pub rotation: Mutex<Option<String>>,
+    /// The current failures of each background task.
+    pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
+}
+
+impl Enrolled {
+    /// The server's name.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.state.get().name
+    }
+
+    /// The server's address.
+    #[must_use]
+    pub fn address(&self) -> IpAddr {
+        self.state.get().address()
+    }
+
+    /// The cluster-wide settings.
+    #[must_use]
+    pub fn settings(&self) -> Settings {
+        self.state.get().settings
+    }
+
+    /// The identity and the data directory of the server's agent.
+    pub fn agent_identity(&self) -> Result<(Identity, PathBuf)> {
+        let identity = Identity::new(self.state.get(), &self.options.pki(), self.server_urls())?;
+        Ok((identity, self.options.data_dir.join("agent")))
+    }
+
+    /// The URL for clients: that of the VIP if there is one, otherwise this server's.
+    pub(super) fn url(&self) -> String {
+        let settings = self.settings();
+        protocol::url(settings.vip.map_or_else(|| self.address(), IpAddr::V4), settings.api_port)
+    }
+
+    /// This server's URL, then those of the others.
+    pub(super) fn server_urls(&self) -> Vec<String> {
+        let state = self.state.get();
+        [vec![protocol::url(state.address(), state.settings.api_port)], state.other_servers()].concat()
+    }
+
+    /// Runs the server as [`server::run`] does. `options` come from [`Self::store_options`] and [`Self::credentials`].
+    pub async fn run(
+        self,
+        mut options: server::Options,
+        agent: Option<EmbeddedAgent>,
+        on_created: fn(&Created),
+        cancel: CancellationToken,
+    ) -> Result<()> {
+        // The VIP and 127.0.0.1 have to reach the API too.
+        options.api_server.entrances.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        let prepared = server::prepare(options)?;
+        let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
+        let store = member.store.clone();
+        let api = member.start_api(&cancel).await?;
+        let running = Arc::new(Running {
+            client: client::in_process_admin(api.handle()),
+            server: self,
+            store,
+            rotation: Mutex::default(),
+            problems: Mutex::default(),
+        });
+        api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))?));
+
+        // Each of these runs until `cancel`; one that returns earlier stops the server.
+        let mut parts: JoinSet<Result<()>> = JoinSet::new();
+        let transport = agent.as_ref().map(|agent| agent::connect(&agent.options)).transpose()?;
+        let (bootstrapped, stop) = (api.handle().clone(), cancel.clone());
+        if let Some((agent, transport)) = agent.zip(transport.clone()) {
+            let (api, cancel) = (bootstrapped.clone(), cancel.clone());
+            let run = async move {
+                // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
+                drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
+                agent::run_with(agent.options, transport, cancel, agent.machine_stops).await.context("agent")
+            };
+            parts.spawn_on(run, &agent.runtime);
+        }
+        let tasks = tasks::run(Arc::clone(&running), bootstrapped, transport, on_created, stop);
+        parts.spawn(tasks);
+        let stop_on_exit = async {
+            let mut result = Ok(());
+            while let Some(ended) = parts.join_next().await {
+                cancel.cancel();
+                result = result.and(ended.context("a task panicked").flatten());
+            }
+            result
+        };
+        let (served, parts) = tokio::join!(api.serve(&cancel), stop_on_exit);
+        if served? == server::Exit::Removed {
+            bail!(membership::removed_message(&running.server, "this server was removed from its cluster"));
+        }
+        parts
+    }
+}
+
+/// How long a server's agent waits for the API before it starts anyway.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
+
+pub(super) use self::membership::check_epoch;

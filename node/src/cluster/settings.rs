@@ -1,0 +1,113 @@
+//! Cluster-wide settings: the first server chooses them, and every other machine receives them when it joins.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::{Context, Result, bail, ensure};
+use kontiki_api::cidr::Cidr;
+use serde::{Deserialize, Serialize};
+
+/// Position of the cluster DNS in the Service CIDR.
+const DNS_OFFSET: u128 = 10;
+
+/// The settings. The CIDRs, the domain and the port never change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Pod CIDRs, comma-separated.
+    pub cluster_cidr: String,
+    /// Service CIDRs, comma-separated, IPv4 first.
+    pub service_cidr: String,
+    /// DNS suffix of Services and pods.
+    pub cluster_domain: String,
+    /// Every server's API port.
+    pub api_port: u16,
+    /// The address that the leader holds in addition to its own.
+    pub vip: Option<Ipv4Addr>,
+    /// Whether LoadBalancer Services get the nodes' addresses.
+    pub load_balancer: bool,
+}
+
+/// The unchangeable settings that a command line specifies. Defaults are not included.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Requested {
+    /// `--cluster-cidr`.
+    pub cluster_cidr: Option<String>,
+    /// `--service-cluster-ip-range`.
+    pub service_cidr: Option<String>,
+    /// `--cluster-domain`.
+    pub cluster_domain: Option<String>,
+    /// `--secure-port`.
+    pub api_port: Option<u16>,
+    /// `--cluster-dns`.
+    pub cluster_dns: Option<Ipv4Addr>,
+}
+
+impl Settings {
+    /// The address of the `kubernetes` Service.
+    pub fn kubernetes_service(&self) -> Result<Ipv4Addr> {
+        self.service_address(1)
+    }
+
+    /// The address of the cluster DNS.
+    pub fn cluster_dns(&self) -> Result<Ipv4Addr> {
+        self.service_address(DNS_OFFSET)
+    }
+
+    fn service_address(&self, offset: u128) -> Result<Ipv4Addr> {
+        match cidrs(&self.service_cidr).next().and_then(|cidr| cidr.address(offset)) {
+            Some(IpAddr::V4(address)) => Ok(address),
+            _ => bail!("--service-cluster-ip-range {}: must start with an IPv4 CIDR of 16 addresses or more", self.service_cidr),
+        }
+    }
+
+    /// Fails if a machine's address is one that the cluster gives to pods or Services.
+    pub fn check_address(&self, address: IpAddr) -> Result<()> {
+        for (flag, list) in [("--cluster-cidr", &self.cluster_cidr), ("--service-cluster-ip-range", &self.service_cidr)] {
+            ensure!(cidrs(list).all(|cidr| cidr.place(address).is_none()), "the address {address} is inside {flag} {list}");
+        }
+        Ok(())
+    }
+
+    /// Fails if a flag differs from the cluster's setting.
+    pub fn check(&self, requested: &Requested) -> Result<()> {
+        fn same<T: PartialEq + std::fmt::Display>(flag: &str, requested: Option<&T>, actual: &T) -> Result<()> {
+            match requested.filter(|requested| *requested != actual) {
+                Some(requested) => bail!("--{flag} is {requested}, but the cluster was created with {actual}; omit the flag"),
+                None => Ok(()),
+            }
+        }
+        same("cluster-cidr", requested.cluster_cidr.as_ref(), &self.cluster_cidr)?;
+        same("service-cluster-ip-range", requested.service_cidr.as_ref(), &self.service_cidr)?;
+        same("cluster-domain", requested.cluster_domain.as_ref(), &self.cluster_domain)?;
+        same("secure-port", requested.api_port.as_ref(), &self.api_port)?;
+        same("cluster-dns", requested.cluster_dns.as_ref(), &self.cluster_dns().context("find the cluster DNS")?)
+    }
+}
+
+pub(super) fn cidrs(list: &str) -> impl Iterator<Item = Cidr> {
+    list.split(',').filter_map(|cidr| Cidr::parse(cidr.trim()))
+}
+
+#[cfg(test)]
+pub(super) fn example() -> Settings {
+    Settings {
+        cluster_cidr: "10.244.0.0/16".to_owned(),
+        service_cidr: "10.43.0.0/16".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
+        api_port: 6443,
+        vip: Some(Ipv4Addr::new(192, 0, 2, 100)),
+        load_balancer: true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flag_that_contradicts_the_cluster_is_named() {
+        let settings = example();
+        settings.check(&Requested { cluster_dns: Some(Ipv4Addr::new(10, 43, 0, 10)), ..Requested::default() }).unwrap();
+        let error = settings.check(&Requested { cluster_domain: Some("corp".to_owned()), ..Requested::default() }).unwrap_err();
+        assert_eq!(error.to_string(), "--cluster-domain is corp, but the cluster was created with cluster.local; omit the flag");
+    }
+}

@@ -1,0 +1,46 @@
+//! The leader promotes each learner that has caught up, and removes those that never start.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
+
+use crate::cluster::server::Running;
+
+const INTERVAL: Duration = Duration::from_millis(200);
+/// How long a learner may take to start. That includes receiving a snapshot of the whole store.
+const START_DEADLINE: Duration = Duration::from_mins(30);
+
+pub async fn run(running: Arc<Running>) {
+    let mut first_seen: HashMap<u64, Instant> = HashMap::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let mut learners = running.store.members();
+        learners.retain(|member| member.is_learner && running.is_leader());
+        first_seen.retain(|id, _| learners.iter().any(|learner| learner.id == *id));
+        for learner in learners {
+            let waited = first_seen.entry(learner.id).or_insert_with(Instant::now).elapsed();
+            let (change, outcome) = match learner.name.as_str() {
+                "" if waited < START_DEADLINE => continue,
+                "" => (Change::Remove(learner.id), "removed a learner that never started"),
+                // A voter that is down could cost the quorum.
+                _ if !is_running(&learner.peer_ur_ls).await => continue,
+                _ => (Change::Promote(learner.id), "promoted a learner"),
+            };
+            match running.store.member_change(change).await {
+                Ok(()) => tracing::info!(name = %learner.name, id = format!("{:x}", learner.id), "{outcome}"),
+                Err(error) => tracing::debug!(name = %learner.name, %error, "the learner stays"),
+            }
+        }
+    }
+}
+
+async fn is_running(peer_urls: &[String]) -> bool {
+    match peer_urls.first().and_then(|url| url.strip_prefix("https://")?.parse().ok()) {
+        Some(address) => crate::cluster::routes::is_listening(address).await,
+        None => false,
+    }
+}

@@ -1,0 +1,86 @@
+//! The background tasks of a server. Those that change the cluster act only on the store's leader.
+
+pub(super) mod firewall;
+mod learners;
+mod load_balancer;
+mod manifests;
+mod upkeep;
+mod vip;
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Result;
+use kontiki_apiserver::service::Handle;
+use kontiki_client::https::HttpsTransport;
+use kontiki_store::kv::Kv;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    server::{Created, Running, check_epoch},
+    sleep_with_jitter,
+};
+
+/// How often a server asks the others whether the cluster was reset.
+const EPOCH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs the tasks until `cancel`. Fails if the cluster was reset without this server.
+pub(super) async fn run(
+    running: Arc<Running>,
+    api: Handle,
+    agent: Option<Arc<HttpsTransport>>,
+    on_created: fn(&Created),
+    cancel: CancellationToken,
+) -> Result<()> {
+    let settings = running.server.settings();
+    let mut tasks = JoinSet::new();
+    if agent.is_some() {
+        tasks.spawn(firewall::run(settings.cluster_cidr));
+    }
+    tasks.spawn(upkeep::renew_certificates(Arc::clone(&running)));
+    tasks.spawn(upkeep::remember_servers(Arc::clone(&running), agent.clone()));
+    tasks.spawn(learners::run(Arc::clone(&running)));
+    let with_api = async {
+        api.bootstrapped().await;
+        tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
+        tasks.spawn(manifests::run(Arc::clone(&running)));
+        if settings.load_balancer {
+            tasks.spawn(load_balancer::run(Arc::clone(&running), cancel.clone()));
+        }
+        std::future::pending().await
+    };
+    let until_stopped = async {
+        let result = tokio::select! {
+            result = with_api => result,
+            result = watch_epoch(&running) => result,
+            () = cancel.cancelled() => Ok(()),
+        };
+        cancel.cancel();
+        result
+    };
+    tokio::join!(until_stopped, vip::run(&running, &api, &cancel)).0
+}
+
+/// Former members may have a quorum among themselves, so a server keeps asking even while it has a leader.
+async fn watch_epoch(running: &Running) -> Result<()> {
+    loop {
+        sleep_with_jitter(EPOCH_INTERVAL).await;
+        check_epoch(&running.server).await?;
+    }
+}
+
+impl Running {
+    fn is_leader(&self) -> bool {
+        self.store.leadership().borrow().leader_id == Some(self.store.member_id())
+    }
+
+    /// Sets the problems of a task, which `kontiki status` shows, and logs those that are new.
+    fn report(&self, task: &'static str, problems: Vec<String>) {
+        let known = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
+        problems.iter().filter(|problem| !known.contains(problem)).for_each(|problem| tracing::warn!("{problem}"));
+    }
+
+    fn report_result(&self, task: &'static str, result: Result<()>) {
+        self.report(task, result.err().map(|error| format!("cannot {task}: {error:#}")).into_iter().collect());
+    }
+}
