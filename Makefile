@@ -1,21 +1,21 @@
-# What a newcomer types. `make up` and `make test` do everything that they need.
+# `make up` and `make test` install and build everything that they need.
 SHELL := /bin/bash
 CACHE := $(or $(KONTIKI_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kontiki)
 export PATH := $(CACHE)/tools/bin:$(PATH)
-# RocksDB is compiled once, not for every profile; a shell function because setup may make it first.
+# RocksDB is compiled once, not for every profile; looked up in the shell because setup may have to build it first.
 WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(tools/rocksdb.sh)" && export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
-# The shim is part of the binary; made here it is made once for every profile.
+# The shim is embedded in the binary. Building it here shares it between all Cargo profiles.
 SHIM := $(TARGET)/shim/kontiki-shim
 WITH_SHIM = cargo build --quiet --locked -p kontiki-shim --profile shim && export KONTIKI_SHIM="$(SHIM)"
-# What servers do often is compiled to be fast: see tools/profile.sh.
+# Profile-guided optimization: see tools/profile.sh.
 WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTFLAGS"
-# Always the whole workspace, and of it what is asked for: cargo compiles a dependency again for each set of packages that it is
-# called with. Tests that take minutes have names that begin with long_.
+# Always select the whole workspace: Cargo recompiles dependencies for each different set of packages, because their features
+# differ. Tests that take minutes have names that begin with long_.
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test setup-vm build up down test unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt docs
+.PHONY: setup setup-test setup-vm build up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt docs
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
@@ -30,16 +30,24 @@ up: build
 down:
 	$(TARGET)/release/kontiki down $(ARGS)
 
-test: setup-test lint unit simulation end-to-end test-vm-short
+# The release build leaves a core idle for minutes, so the checks that do not depend on timing run beside it.
+test: setup-test
+	@$(WITH_ROCKSDB) && $(WITH_SHIM)
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target build static-checks
+	@$(MAKE) --no-print-directory unit end-to-end test-vm-short
 
-# What needs root is ignored unless root runs it.
+static-checks: setup-test
+	@$(MAKE) --no-print-directory --jobs=1 lint simulation
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --no-run --lib --bins --test '[!l]*'
+
+# Tests that need root are ignored unless root runs them.
 unit: setup
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --lib --bins --test '[!l]*' -- $(if $(filter 0,$(shell id -u)),--include-ignored)
 
-# Clusters of the store under faults that follow from a seed. `make simulate SEEDS=5000` for more, `make simulate SEED=17` for one.
+# Deterministic simulation of the store under faults. `make simulate SEEDS=5000` for more, `make simulate SEED=17` for one.
 SIMULATION = @$(WITH_ROCKSDB) && $(TESTS) --quiet --features kontiki-store/simulation --test long_simulation --
 
-# Then mistakes made on purpose: each must be found by a check that it names.
+# --mutations injects bugs, each of which the checker that it names must detect.
 simulation: setup
 	$(SIMULATION) --seeds 200
 	$(SIMULATION) --leases
@@ -51,7 +59,7 @@ simulate: setup
 	$(SIMULATION) $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
 
 end-to-end: build
-	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_chaos
+	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_chaos
 
 # The release binary in a stock Debian virtual machine. DEBIAN=13 chooses the release; ARGS= passes options to tools/test-vm.sh.
 TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)
@@ -66,12 +74,12 @@ bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
 	tools/bench.sh $(TARGET)/release/kontiki $(addprefix $(TARGET)/release/,store_load api_load pod_load)
 
-# The profile by which `make build` compiles, taken anew.
+# Records the optimization profile that `make build` uses.
 profile: setup
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --release --locked -p kontiki-load && \
 	  tools/profile/take.sh $(addprefix $(TARGET)/release/,store_load api_load)
 
-# What chaos costs, and what memory is held after it: MINUTES= of `kontiki chaos run`.
+# Measures availability during, and memory after, MINUTES= of `kontiki chaos run`.
 bench-chaos: build
 	tools/bench/chaos.sh $(TARGET)/release/kontiki $(or $(MINUTES),60)
 
@@ -85,7 +93,7 @@ lint: setup-test
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources
-	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --quiet --test house
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --quiet --test repository
 
 # Regenerates docs/configuration.md from the flag definitions.
 docs: setup

@@ -14,6 +14,7 @@ pub mod footprint;
 pub mod history;
 pub mod host;
 pub mod kubectl;
+pub mod machine;
 pub mod node;
 pub mod plugin;
 pub mod process;

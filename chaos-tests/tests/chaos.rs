@@ -3,12 +3,12 @@
 //! `make test` runs the short scenarios. `make chaos` runs all of them, or the one that `SCENARIO` names.
 //! A failed scenario prints its seed; setting `SEED` to it replays the run.
 
-#[path = "chaos/by_accident.rs"]
-mod by_accident;
+#[path = "chaos/commands.rs"]
+mod commands;
 #[path = "chaos/dual_stack.rs"]
 mod dual_stack;
-#[path = "chaos/for_the_hand.rs"]
-mod for_the_hand;
+#[path = "chaos/host_changes.rs"]
+mod host_changes;
 #[path = "chaos/node_loss.rs"]
 mod node_loss;
 #[path = "chaos/one_member.rs"]
@@ -91,9 +91,9 @@ fn main() -> ExitCode {
         trials.push(trial("a_lost_node_is_replaced_and_cleans_up", lacking(false), lose_a_node));
         trials.push(trial("a_node_follows_a_restored_store", lacking(false), restore));
         trials.push(trial("pods_speak_by_both_families", lacking(false), speak_by_both_families));
-        trials.push(trial("a_configuration_of_kind_is_honoured_and_the_status_tells", lacking(false), for_the_hand));
+        trials.push(trial("a_configuration_of_kind_is_honoured_and_the_status_tells", lacking(false), commands));
         trials.push(trial("a_cluster_outlives_its_program", lacking(false), || {
-            by_accident::a_cluster_outlives_its_program(&binary().context("no binary")?, &place()?)
+            host_changes::a_cluster_outlives_its_program(&binary().context("no binary")?, &place()?)
         }));
     }
     libtest_mimic::run(&arguments, trials).exit_code()
@@ -128,9 +128,9 @@ fn speak_by_both_families() -> Result<()> {
     dual_stack::pods_speak_by_both_families(&cluster)
 }
 
-fn for_the_hand() -> Result<()> {
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &place()?, for_the_hand::SIZE, &registry::mirrors())?;
-    for_the_hand::a_configuration_of_kind_is_honoured_and_the_status_tells(&cluster)
+fn commands() -> Result<()> {
+    let cluster = Cluster::prepare(&binary().context("no binary")?, &place()?, commands::SIZE, &registry::mirrors())?;
+    commands::a_configuration_of_kind_is_honoured_and_the_status_tells(&cluster)
 }
 
 fn restore() -> Result<()> {

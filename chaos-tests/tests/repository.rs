@@ -53,7 +53,10 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("kubelet", &["proto", "metrics", "api", "client", "shim"]),
     ("shim", &[]),
     ("deploy", &["api", "client", "kubelet"]),
-    ("node", &["metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"]),
+    (
+        "node",
+        &["proto", "metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"],
+    ),
     ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node"]),
     ("load", &["proto", "api", "client"]),
     ("chaos-tests", &["proto", "judge"]),

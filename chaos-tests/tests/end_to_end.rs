@@ -2,41 +2,41 @@
 //!
 //! One cluster serves all tests, in order. Without root or kubectl they are skipped, with the reason.
 
-#[path = "first_light/clients.rs"]
+#[path = "end_to_end/clients.rs"]
 mod clients;
-#[path = "first_light/containers.rs"]
+#[path = "end_to_end/containers.rs"]
 mod containers;
-#[path = "first_light/devices.rs"]
+#[path = "end_to_end/devices.rs"]
 mod devices;
-#[path = "first_light/disk.rs"]
+#[path = "end_to_end/disk.rs"]
 mod disk;
-#[path = "first_light/extensions.rs"]
+#[path = "end_to_end/extensions.rs"]
 mod extensions;
-#[path = "first_light/fail_points.rs"]
+#[path = "end_to_end/fail_points.rs"]
 mod fail_points;
-#[path = "first_light/kubelet.rs"]
+#[path = "end_to_end/kubelet.rs"]
 mod kubelet;
-#[path = "first_light/metrics.rs"]
+#[path = "end_to_end/metrics.rs"]
 mod metrics;
-#[path = "first_light/node.rs"]
+#[path = "end_to_end/node.rs"]
 mod node;
-#[path = "first_light/on_etcd.rs"]
+#[path = "end_to_end/on_etcd.rs"]
 mod on_etcd;
-#[path = "first_light/operator.rs"]
+#[path = "end_to_end/operator.rs"]
 mod operator;
-#[path = "first_light/pods.rs"]
+#[path = "end_to_end/pods.rs"]
 mod pods;
-#[path = "first_light/policies.rs"]
+#[path = "end_to_end/policies.rs"]
 mod policies;
-#[path = "first_light/rollout.rs"]
+#[path = "end_to_end/rollout.rs"]
 mod rollout;
-#[path = "first_light/services.rs"]
+#[path = "end_to_end/services.rs"]
 mod services;
-#[path = "first_light/storage.rs"]
+#[path = "end_to_end/storage.rs"]
 mod storage;
-#[path = "first_light/users.rs"]
+#[path = "end_to_end/users.rs"]
 mod users;
-#[path = "first_light/workloads.rs"]
+#[path = "end_to_end/workloads.rs"]
 mod workloads;
 
 use std::{

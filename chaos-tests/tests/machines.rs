@@ -1,0 +1,85 @@
+//! Clusters on separate machines, formed and operated with the documented commands only.
+//!
+//! Set `KONTIKI_TEST_LOGS` to a directory to keep the machines' logs.
+
+#[path = "machines/certificates.rs"]
+mod certificates;
+#[path = "machines/forming.rs"]
+mod forming;
+#[path = "machines/members.rs"]
+mod members;
+#[path = "machines/refusals.rs"]
+mod refusals;
+#[path = "machines/released.rs"]
+mod released;
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::{binary, eventually},
+    host::{DEADLINE, Host},
+    kubectl::programs,
+    machine::Machine,
+    registry::test_files,
+};
+use libtest_mimic::{Arguments, Failed, Trial};
+
+type Test = fn(&Host) -> Result<()>;
+
+const TESTS: [(&str, Test); 6] = [
+    ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
+    ("a_refused_join_names_its_cause_and_leaves_nothing", refusals::refused_joins),
+    ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
+    ("a_reset_recovers_from_a_lost_quorum", members::reset),
+    ("certificates_renew_themselves", certificates::renewal),
+    ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
+];
+
+fn main() -> ExitCode {
+    let can_run = binary().is_some() && test_files().is_some() && nix::unistd::geteuid().is_root() && !programs().is_empty();
+    if !can_run {
+        eprintln!("skipped: these tests need root and kubectl, and are run by `make end-to-end`");
+        if std::env::var_os("CI").is_some() {
+            eprintln!("in CI a skip is a failure");
+            return ExitCode::FAILURE;
+        }
+    }
+    let trial = |(name, test): (&str, Test)| {
+        let run = move || Host::isolated(test).map_err(|error| Failed::from(format!("{error:#}")));
+        Trial::test(name, run).with_ignored_flag(!can_run)
+    };
+    libtest_mimic::run(&Arguments::from_args(), TESTS.map(trial).into()).exit_code()
+}
+
+/// Waits until `check` succeeds.
+fn wait<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    eventually(DEADLINE, what, || check().map(Some))
+}
+
+/// Creates a cluster, and returns the arguments that its first server prints for a further server and for an agent.
+fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
+    first.start(&format!("server --cluster-init {flags}"))?;
+    let printed = |role: &str| {
+        let log = first.log();
+        let line = log.lines().find_map(|line| line.strip_prefix("  kontiki ").filter(|line| line.starts_with(role)));
+        line.map(str::to_owned).with_context(|| log.clone())
+    };
+    wait("the first server prints the join commands", || Ok((printed("server")?, printed("agent")?)))
+}
+
+/// Waits until `kontiki status` on a server reports a healthy cluster of this size.
+fn wait_healthy(server: &Machine<'_>, voters: usize, nodes: usize) -> Result<()> {
+    wait(&format!("the cluster has {voters} servers and {nodes} nodes"), || {
+        let status = server.kontiki("status")?;
+        let count = |word: &str| status.matches(word).count();
+        ensure!((count(" leader "), count(" follower "), count(" joining ")) == (1, voters - 1, 0), "{status}");
+        ensure!(status.contains(&format!("nodes: {nodes} of {nodes} Ready")), "{status}");
+        Ok(())
+    })
+}
+
+/// The columns of each row of a table that `kontiki` prints, without its header.
+fn rows(machine: &Machine<'_>, command: &str) -> Result<Vec<Vec<String>>> {
+    Ok(machine.kontiki(command)?.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect())
+}

@@ -1,0 +1,122 @@
+//! Changes of the servers: replacement, removal, the VIP, and recovery from a lost quorum.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use kontiki_chaos_tests::{host::Host, kubectl::Kubectl, machine::Machine};
+use nix::sys::signal::Signal;
+
+use crate::{init, rows, wait, wait_healthy};
+
+const VIP: &str = "192.0.2.100";
+/// Bounds the load.
+const WRITES_MAX: usize = 5000;
+
+/// Three servers without agents, and the arguments with which a further one joins.
+fn three_servers<'a>(host: &'a Host, flags: &str) -> Result<([Machine<'a>; 3], String)> {
+    let mut servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
+    let join = init(&mut servers[0], &format!("--disable-agent {flags}"))?.0 + " --disable-agent";
+    servers[1].start(&join)?;
+    servers[2].start(&join)?;
+    wait_healthy(&servers[0], 3, 0)?;
+    Ok((servers, join))
+}
+
+/// A column of a server's row in `kontiki member list`.
+fn column(asked: &Machine<'_>, name: &str, column: usize) -> Result<String> {
+    let row = rows(asked, "member list")?.into_iter().find(|row| row[0] == name);
+    Ok(row.with_context(|| format!("{name} is not listed"))?.swap_remove(column))
+}
+
+/// Creates ConfigMaps until `stop`, and returns the names of those that were acknowledged.
+fn write(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
+    let names = (0..WRITES_MAX).take_while(|_| !stop.load(Ordering::Relaxed)).map(|number| format!("write-{number}"));
+    names.filter(|name| kubectl.run(&["create", "configmap", name, "--request-timeout=2s"]).is_ok()).collect()
+}
+
+pub fn replace_and_remove(host: &Host) -> Result<()> {
+    let (mut servers, join) = three_servers(host, &format!("--control-plane-vip {VIP}"))?;
+    ensure!(join.contains(VIP), "{join}");
+    // A copy, because the servers' disks are going to be lost. It points at the VIP.
+    let kubeconfig = host.write("kubeconfig", std::fs::read(servers[0].kubeconfig())?)?;
+    ensure!(std::fs::read_to_string(kubeconfig)?.contains(VIP));
+    let (kubectl, stop) = (host.kubectl()?, AtomicBool::new(false));
+    let acknowledged = thread::scope(|scope| {
+        let writer = scope.spawn(|| write(&kubectl, &stop));
+        let changed = change_members(&mut servers, &join, &kubectl);
+        stop.store(true, Ordering::Relaxed);
+        changed.and(writer.join().map_err(|_| anyhow!("the writer panicked")))
+    })?;
+    let stored = wait("the API responds", || kubectl.run(&["get", "configmaps", "-o", "name"]))?;
+    let lost: Vec<_> = acknowledged.iter().filter(|name| !stored.contains(&format!("configmap/{name}\n"))).collect();
+    ensure!(
+        !acknowledged.is_empty() && lost.is_empty(),
+        "{} writes were acknowledged, and these are lost: {lost:?}",
+        acknowledged.len()
+    );
+    Ok(())
+}
+
+fn change_members(servers: &mut [Machine<'_>; 3], join: &str, kubectl: &Kubectl) -> Result<()> {
+    let leader = rows(&servers[0], "member list")?.into_iter().find(|row| row[3] == "leader").context("no leader")?;
+    servers.sort_by_key(|server| server.name != leader[0]);
+    let [replaced, removed, survivor] = servers;
+    replaced.lose_disk()?;
+    wait("the VIP moves", || kubectl.run(&["get", "--raw", "/readyz", "--request-timeout=1s"]))?;
+    wait("the member is shown as down", || survivor.fails("status", &format!("server {} is unreachable", replaced.name)))?;
+    survivor.fails(&format!("member remove {}", removed.name), "the cluster would have no quorum")?;
+    replaced.boot()?;
+    replaced.start(join)?;
+    wait_healthy(survivor, 3, 0)?;
+    ensure!(column(survivor, &replaced.name, 1)? != leader[1], "the member has its old ID");
+
+    removed.kontiki(&format!("member remove {}", removed.name))?;
+    ensure!(!removed.wait_for_exit()? && removed.log().contains("this server was removed from its cluster"), "{}", removed.log());
+    wait_healthy(survivor, 2, 0)?;
+    survivor.kontiki(&format!("member remove {}", replaced.name))?;
+    wait_healthy(survivor, 1, 0)?;
+    survivor.fails(&format!("member remove {}", survivor.name), "is the cluster's only server")
+}
+
+pub fn reset(host: &Host) -> Result<()> {
+    let ([mut first, mut second, mut survivor], join) = three_servers(host, "")?;
+    let kubectl = survivor.kubectl()?;
+    kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])?;
+    survivor.fails("server --cluster-reset", "another kontiki process is using")?;
+    survivor.stop(Signal::SIGKILL)?;
+    survivor.fails("server --cluster-reset", "other servers of this cluster are running: 192.0.2.1, 192.0.2.2")?;
+    first.power_off()?;
+    second.power_off()?;
+    survivor.start(&join)?;
+    wait("status names the lost quorum", || survivor.fails("status", "the store has no leader"))?;
+    survivor.stop(Signal::SIGTERM)?;
+
+    ensure!(survivor.kontiki("server --cluster-reset")?.contains("the cluster's only member"));
+    survivor.start(&join)?;
+    wait_healthy(&survivor, 1, 0)?;
+    ensure!(kubectl.get(&["secret", "kept"])?["data"]["key"] == "dmFsdWU=");
+
+    // Together the former members have a quorum of the old cluster. At first they cannot reach the survivor.
+    survivor.shell("iptables -A INPUT -m iprange --src-range 192.0.2.1-192.0.2.2 -j DROP")?;
+    first.boot()?;
+    first.start("server --cluster-init --disable-agent")?;
+    second.boot()?;
+    second.start(&join)?;
+    wait("the former members serve", || first.kubectl()?.run(&["create", "configmap", "stray", "--request-timeout=5s"]))?;
+    survivor.shell("iptables -F INPUT")?;
+    const CAUSE: &str = "the cluster was reset on 192.0.2.3, without this server";
+    for former in [&mut first, &mut second] {
+        ensure!(!former.wait_for_exit()? && former.log().contains(CAUSE), "{}", former.log());
+    }
+    second.fails(&join, CAUSE)?;
+    second.shell("rm -r /var/lib/kontiki/server")?;
+    second.start(&join.replace(&first.address, &survivor.address))?;
+    wait_healthy(&survivor, 2, 0)?;
+    let kubectl = second.kubectl()?;
+    ensure!(wait("the API responds", || kubectl.get(&["secret", "kept"]))?["data"]["key"] == "dmFsdWU=");
+    ensure!(!kubectl.run(&["get", "configmaps"])?.contains("stray"), "a former member wrote to the new cluster");
+    Ok(())
+}

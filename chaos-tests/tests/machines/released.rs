@@ -1,0 +1,61 @@
+//! What release 0.1.0 stored still opens, and its flags still exist.
+//!
+//! In `released/0.1.0`, `store.tar.xz` has the data directory of a killed `kontiki store` and a snapshot of it, `expected.json`
+//! the keys below `/k/` at the head and at revision 250, and `flags.txt` each subcommand with each of its flags.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{Read, Write},
+    net::TcpStream,
+    path::Path,
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{cluster::text, host::Host, process::Running};
+use serde_json::{Value, json};
+
+use crate::wait;
+
+const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released/0.1.0");
+
+pub fn data_and_flags(host: &Host) -> Result<()> {
+    let release = Path::new(RELEASE);
+    text(&Command::new("tar").arg("-xf").arg(release.join("store.tar.xz")).current_dir(host.directory()).output()?)?;
+    let expected: Value = serde_json::from_slice(&fs::read(release.join("expected.json"))?)?;
+    host.kontiki(&["snapshot", "restore", "snapshot.db", "--data-dir=restored", "--bump-revision=0"])?;
+    for directory in ["data", "restored"] {
+        let _store = Running::start_quietly(&mut host.command(&["store", "--name=released", "--data-dir", directory]))?;
+        for (name, revision) in [("head", 0), ("revision_250", 250)] {
+            // The keys from `/k/` to `/k0`.
+            let range = wait("the store responds", || {
+                post("kv/range", &json!({ "key": "L2sv", "range_end": "L2sw", "revision": revision }))
+            })?;
+            ensure!(range["kvs"] == expected[name], "{directory} differs at {name}");
+        }
+        let lease = post("lease/timetolive", &json!({ "ID": 7, "keys": true }))?;
+        ensure!(lease["keys"] == json!(["L2svbGVhc2Vk"]), "{directory}: lease 7 does not hold /k/leased: {lease}");
+    }
+
+    let (flags, mut help) = (fs::read_to_string(release.join("flags.txt"))?, BTreeMap::new());
+    for line in flags.lines() {
+        let (command, flag) = line.rsplit_once(' ').context("a line is a subcommand and a flag")?;
+        if !help.contains_key(command) {
+            help.insert(command, host.kontiki(&command.split(' ').chain(["--help"]).collect::<Vec<_>>())?);
+        }
+        let is_listed =
+            help[command].split(|character: char| !character.is_alphanumeric() && character != '-').any(|word| word == flag);
+        ensure!(is_listed, "`kontiki {command} --help` lacks {flag}");
+    }
+    Ok(())
+}
+
+fn post(path: &str, request: &Value) -> Result<Value> {
+    let (mut stream, body, mut response) = (TcpStream::connect("127.0.0.1:2379")?, request.to_string(), String::new());
+    write!(stream, "POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
+    ensure!(head.contains(" 200 "), "{response}");
+    Ok(serde_json::from_str(body)?)
+}
