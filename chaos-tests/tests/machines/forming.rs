@@ -15,6 +15,7 @@ use kontiki_chaos_tests::{
     machine::Machine,
     registry::test_files,
 };
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::{init, wait, wait_healthy};
@@ -48,7 +49,8 @@ pub fn five_machines(host: &Host) -> Result<()> {
     let token = first.kontiki("token create")?;
     ensure!(token.lines().count() == 1, "{token}");
     fs::write(host.directory().join("token"), token.replace('\n', "\r\n"))?;
-    late_agent.start(&format!("agent --join {} --token-file {}/token", first.url(), host.directory().display()))?;
+    let join_with_file = format!("agent --join {} --token-file {}/token", first.url(), host.directory().display());
+    late_agent.start(&join_with_file)?;
     wait_healthy(first, 3, 5)?;
 
     let kubectl = second.kubectl()?;
@@ -79,6 +81,9 @@ pub fn five_machines(host: &Host) -> Result<()> {
     early_agent.boot()?;
     // The same command line, although its server is gone.
     early_agent.start(&join_agent)?;
+    fs::remove_file(host.directory().join("token"))?;
+    late_agent.stop(Signal::SIGTERM)?;
+    late_agent.start(&join_with_file)?;
     for agent in ["agent-1", "agent-2"] {
         run_on(&kubectl, &format!("after-{agent}"), agent)?;
     }

@@ -30,6 +30,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     newcomer.shell(&format!("echo {} unlisted.test > /etc/hosts", server.address))?;
 
     for (command, cause) in [
+        (format!("agent --join {url} --token-file /run/none"), "--token-file /run/none: No such file"),
         (with_token("agent", "secret"), "not a join token"),
         (with_token("agent", &other_ca), "the token is for another cluster"),
         (with_token("agent", &wrong_secret), "the token is wrong or was deleted"),
@@ -61,6 +62,12 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     newcomer.shell("iptables -F INPUT")?;
     newcomer.start(&format!("{join_server} --disable-agent"))?;
     wait_healthy(&server, 2, 2)?;
+
+    // A client that trusts the cluster's CA does not take a node for a server.
+    let as_server = format!("--server=https://{}:10250", agent.address);
+    let error =
+        server.kubectl()?.run(&["get", "--raw", "/healthz", &as_server]).err().context("a node's certificate is trusted")?;
+    ensure!(error.to_string().contains("signed by unknown authority"), "{error}");
 
     agent.stop(Signal::SIGTERM)?;
     agent.fails(&with_token("agent", &other_ca), "this machine belongs to another cluster")?;

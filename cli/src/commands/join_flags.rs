@@ -1,9 +1,12 @@
 //! `--join` and its token, which `kontiki agent` and `kontiki server` share.
 
-use std::path::PathBuf;
+use std::{io::ErrorKind, path::PathBuf};
 
 use anyhow::{Context, Result};
-use kontiki_node::cluster::join_client::{Join, ServerUrl};
+use kontiki_node::cluster::{
+    join_client::{Join, ServerUrl},
+    token::Token,
+};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -24,12 +27,18 @@ impl JoinFlags {
     pub fn read(&self) -> Result<Option<Join>> {
         let Some(server) = self.join.clone() else { return Ok(None) };
         let token = match (&self.token, &self.token_file) {
-            (Some(token), _) => Some(token.parse().context("--token")?),
+            (Some(token), _) => Ok(token.parse().context("--token")?),
             (None, Some(path)) => {
-                let read = || kontiki_node::cluster::token::Token::from_file_contents(&std::fs::read(path)?);
-                Some(read().with_context(|| format!("--token-file {}", path.display()))?)
+                let flag = format!("--token-file {}", path.display());
+                match std::fs::read(path) {
+                    // A machine that has joined starts without it.
+                    Err(error) if error.kind() == ErrorKind::NotFound => Err(format!("{flag}: {error}")),
+                    contents => {
+                        Ok(contents.map_err(Into::into).and_then(|text| Token::from_file_contents(&text)).context(flag)?)
+                    }
+                }
             }
-            (None, None) => None,
+            (None, None) => Err("--join requires --token or --token-file until this machine has joined".to_owned()),
         };
         Ok(Some(Join { server, token }))
     }

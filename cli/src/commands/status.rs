@@ -28,8 +28,8 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
     let cluster = match &arguments.kubeconfig {
         Some(path) => Some(Cluster::open(Some(path))?),
         None if is_local => None,
-        // `kontiki down` leaves a kubeconfig without a cluster behind.
-        None => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()),
+        // $KUBECONFIG may be empty, or name a cluster that has nothing to do with Kontiki.
+        None => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()).filter(|cluster| cluster.is_kontiki),
     };
     if let Some(cluster) = cluster {
         return super::runtime()?.block_on(super::cluster::member::status(&cluster));

@@ -1,7 +1,7 @@
-//! The network that joins a cluster's nodes: a bridge in a namespace of its own.
+//! The link: the network between a local cluster's nodes, which is a bridge in its own network namespace.
 //!
-//! Whoever needs a socket or an interface there works on a thread that has entered the namespace
-//! ([`inside`]); the rest of the process stays where it is.
+//! Code that needs a socket or an interface there runs on a thread that has entered the namespace ([`inside`]); the rest of the
+//! process stays in the host's.
 
 use std::{
     fs::{self, File},
@@ -40,7 +40,7 @@ fn find_neighbours_soon(interface: &str, ip_family: IpFamily) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let setting = format!("/proc/sys/net/{family}/neigh/{interface}/retrans_time_ms");
         if let Err(error) = fs::write(&setting, NEIGHBOUR_RETRY) {
-            tracing::info!(setting, %error, "nodes that start together may find each other a second later");
+            tracing::info!(setting, %error, "cannot shorten the ARP retry; nodes may take a second longer to connect");
         }
     }
 }
@@ -65,7 +65,7 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         // Without an address of its own it takes that of whichever node comes first or leaves last, and forgets each time whom it
         // was about to call.
         let bridge = LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
-        handle.link().add(bridge).execute().await.context("make the bridge")?;
+        handle.link().add(bridge).execute().await.context("create the bridge")?;
         let bridge = index_of(&handle, BRIDGE).await?;
         for address in ip_family.on_link(LINK_ADDRESS) {
             add_address(&handle, bridge, address, prefix_length(address)).await.context("give the bridge its address")?;
@@ -112,13 +112,13 @@ fn share(folder: &Path) -> Result<()> {
 
 /// Makes a network namespace and binds it to `path`, as `ip netns add` does.
 fn pin(path: &Path) -> Result<()> {
-    let folder = path.parent().context("a namespace lies in a folder")?;
-    fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+    let folder = path.parent().context("the namespace's path has no directory")?;
+    fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     share(folder)?;
-    File::create(path).with_context(|| format!("make {}", path.display()))?;
+    File::create(path).with_context(|| format!("create {}", path.display()))?;
     let path = path.to_owned();
     on_thread(move || {
-        unshare(CloneFlags::CLONE_NEWNET).context("make a network namespace (needs root)")?;
+        unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace (needs root)")?;
         mount(Some("/proc/thread-self/ns/net"), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
             .with_context(|| format!("pin a network namespace at {}", path.display()))
     })
@@ -148,7 +148,7 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
             drop(handle.link().del(left).execute().await);
         }
         let pair = LinkVeth::new(&name, &far_name).build();
-        handle.link().add(pair).execute().await.with_context(|| format!("make interface {name}"))?;
+        handle.link().add(pair).execute().await.with_context(|| format!("create interface {name}"))?;
         let bridge = index_of(&handle, BRIDGE).await?;
         let (near, far) = (index_of(&handle, &name).await?, index_of(&handle, &far_name).await?);
         let near = LinkUnspec::new_with_index(near).controller(bridge).up().build();

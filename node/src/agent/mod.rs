@@ -144,6 +144,12 @@ pub fn image_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("images")
 }
 
+/// Checks what can be checked of the options without starting anything.
+pub(crate) fn check(options: &Options) -> Result<()> {
+    kubelet_configuration(options)?.client_ca.as_deref().map(read_text).transpose()?;
+    Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies").map(drop)
+}
+
 /// Reads and validates those files of [`Options`] that do not depend on the cluster.
 pub fn check_files(
     kubelet_config: Option<&Path>,

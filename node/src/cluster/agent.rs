@@ -36,6 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often it checks its certificate, which takes no request.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
+const CLOCK_BACKOFF: Duration = Duration::from_secs(15);
 pub(super) const CERTIFICATE: &str = "kubelet";
 
 /// How an agent joins.
@@ -205,10 +206,12 @@ impl Enrolled {
             // A server that lags may report an older rotation, so each report causes one renewal at most.
             let is_rotated = rotation.has_changed().unwrap_or(false)
                 && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
-            let validity = Validity::of_file(&certificates::path(&self.pki, CERTIFICATE)).ok();
-            let is_due = validity.is_none_or(|validity| validity.needs_renewal(Timestamp::now()));
-            if is_rotated || is_due || state.addresses != self.addresses {
+            if is_rotated || self.is_due() || state.addresses != self.addresses {
                 interval = match self.renew(state.name).await {
+                    Ok(()) if self.is_due() => {
+                        tracing::warn!("the new certificate is already due for renewal; check this machine's clock");
+                        CLOCK_BACKOFF
+                    }
                     Ok(()) => RENEWAL_INTERVAL,
                     Err(error) => {
                         tracing::warn!("cannot renew the node's certificate: {error:#}");
@@ -218,6 +221,11 @@ impl Enrolled {
             }
             sleep_with_jitter(interval).await;
         }
+    }
+
+    fn is_due(&self) -> bool {
+        let validity = Validity::of_file(&certificates::path(&self.pki, CERTIFICATE)).ok();
+        validity.is_none_or(|validity| validity.needs_renewal(Timestamp::now()))
     }
 
     async fn renew(&self, name: String) -> Result<()> {
@@ -230,7 +238,7 @@ impl Enrolled {
                     certificates::write(&self.pki, CERTIFICATE, &Pair { certificate, key })?;
                     rotation
                 }
-                Err(CallError::Refused(reason)) if self.options.join.token.is_some() => {
+                Err(CallError::Refused(reason)) if self.options.join.token.is_ok() => {
                     join(&self.options, &self.pki, name, &self.addresses).await.context(reason)?.rotation
                 }
                 Err(error) => {

@@ -67,7 +67,7 @@ pub fn generate_key() -> Result<(String, String)> {
     Ok((key.serialize_pem(), key.public_key_pem()))
 }
 
-/// A node's certificate. It has no DNS names: with a name of its choice, a node could pose as an API server.
+/// A node's certificate. API servers reach a kubelet by its address, so it has no DNS names.
 pub fn node_leaf<'a>(user: &'a str, addresses: &'a [IpAddr]) -> Leaf<'a> {
     Leaf { common_name: user, organizations: &["system:nodes"], dns_names: &[], addresses }
 }

@@ -83,8 +83,8 @@ impl fmt::Display for ServerUrl {
 pub struct Join {
     /// Any server of the cluster.
     pub server: ServerUrl,
-    /// A token for this machine's role. Only the first start needs one.
-    pub token: Option<Token>,
+    /// A token for this machine's role. Only the first start needs one; the error says why there is none.
+    pub token: Result<Token, String>,
 }
 
 /// Why a request failed.
@@ -105,7 +105,7 @@ impl Join {
     /// Fails if the token is for another cluster than the one whose CA this machine has in `directory`.
     pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path) -> Result<()> {
         ensure!(
-            self.token.as_ref().is_none_or(|token| token.pins(ca)),
+            self.token.as_ref().ok().is_none_or(|token| token.pins(ca)),
             "this machine belongs to another cluster than the token's; to leave that cluster, delete {}",
             directory.display()
         );
@@ -115,7 +115,7 @@ impl Join {
     /// Verifies the server against the token, then asks it to accept `node`. Returns the token with the server's responses.
     pub(super) async fn send(&self, role: Role, node: NodeIdentity, settings: Requested) -> Result<(&Token, Info, JoinResponse)> {
         let server = &self.server;
-        let token = self.token.as_ref().context("--join requires --token or --token-file until this machine has joined")?;
+        let token = self.token.as_ref().map_err(|reason| anyhow!("{reason}"))?;
         tracing::info!(%server, name = %node.name, "joining the cluster");
         let join = async {
             // The response is trusted only as far as the token pins it.

@@ -1,4 +1,4 @@
-//! The keys that all servers share: three CAs, the ServiceAccount signing key and the encryption key.
+//! The keys that all servers share: four CAs, the ServiceAccount signing key and the encryption key.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -10,8 +10,10 @@ use kontiki_deploy::{
 
 use crate::files::read_text;
 
-/// Signs the API's and the nodes' certificates.
+/// Signs the API's and the users' certificates. Clients trust only this one.
 pub const CA: &str = "ca";
+/// Signs the nodes. A node chooses the addresses in its certificate, so it must not be able to pose as an API server with it.
+pub const NODE_CA: &str = "node-ca";
 /// Signs the store's members, so that no node's or user's certificate opens the store.
 pub const STORE_CA: &str = "store-ca";
 /// Signs the client certificate for aggregated API servers.
@@ -19,9 +21,11 @@ pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
 pub const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
 pub const ENCRYPTION: &str = "encryption.yaml";
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 10] = [
     "ca.crt",
     "ca.key",
+    "node-ca.crt",
+    "node-ca.key",
     "store-ca.crt",
     "store-ca.key",
     "front-proxy-ca.crt",
@@ -32,7 +36,9 @@ const FILES: [&str; 8] = [
 
 /// Creates the keys that `pki` lacks.
 pub fn generate(pki: &Path) -> Result<()> {
-    for (name, common_name) in [(CA, "kubernetes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")] {
+    for (name, common_name) in
+        [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")]
+    {
         Authority::read_or_generate(pki, name, common_name)?;
     }
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {

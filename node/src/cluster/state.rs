@@ -45,6 +45,8 @@ pub enum Phase {
     Joining,
     /// It is a voting member.
     Member,
+    /// A reset has begun and not finished.
+    Resetting,
 }
 
 impl State {

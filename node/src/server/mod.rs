@@ -29,8 +29,12 @@ pub struct Options {
 
 /// The files of a server's API and controllers: named by flags, or kept by [`crate::cluster::server`].
 pub struct Credentials {
-    /// The cluster's CA certificate.
+    /// The CA with which pods verify the API.
+    pub root_ca: PathBuf,
+    /// The CAs of the API's clients.
     pub client_ca: PathBuf,
+    /// The CA of the kubelets' serving certificates.
+    pub kubelet_ca: PathBuf,
     /// The API's serving certificate.
     pub serving: Pair,
     /// The key that signs ServiceAccount tokens.

@@ -21,6 +21,8 @@ const MANAGED: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
 #[command(
     override_usage = "kontiki server --cluster-init [OPTIONS]\n       kontiki server --join <URL> --token <TOKEN> [OPTIONS]"
 )]
+// `kontiki up` reads KONTIKI_PORT as the port of the API, and its servers inherit it.
+#[command(mut_arg("port", |port| port.env("KONTIKI_KUBELET_PORT")))]
 pub struct Arguments {
     #[command(flatten)]
     _config: ConfigFlag,

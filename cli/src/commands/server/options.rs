@@ -66,12 +66,12 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
         entrances: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
         advertise,
         service_networks: ServiceNetworks::parse(&cluster.service_cidr, address).map_err(anyhow::Error::msg)?,
-        client_ca: Some(credentials.client_ca.clone()),
+        client_ca: Some(credentials.client_ca),
         certificate: credentials.serving,
         named_certificates: Vec::new(),
         signing: Signing::Local { key: credentials.service_account_key, others: arguments.service_account_key_file.clone() },
         kubelet_client: Some(credentials.kubelet_client),
-        kubelet_ca: Some(credentials.client_ca.clone()),
+        kubelet_ca: Some(credentials.kubelet_ca),
         proxy_client: credentials.proxy_client,
         front_proxy: credentials.front_proxy_ca.map(|ca| (ca, names, headers)),
         audit: audit(arguments)?,
@@ -80,7 +80,7 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
         issuer,
     };
     let controllers = ControllerOptions {
-        root_ca: credentials.client_ca,
+        root_ca: credentials.root_ca,
         signing_ca: credentials.signing_ca,
         pod_networks: pod_networks(arguments, &cluster.cluster_cidr)?,
         legacy_token_clean_up_period: Duration::from_secs(arguments.legacy_service_account_token_clean_up_period_hours * 3600),
@@ -161,7 +161,9 @@ pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     }
     let tls = TlsFiles::mutual(path(&flags.store_cert_file), path(&flags.store_key_file), path(&flags.store_ca_file));
     let credentials = Credentials {
+        root_ca: path(&flags.client_ca_file),
         client_ca: path(&flags.client_ca_file),
+        kubelet_ca: path(&flags.client_ca_file),
         serving: (path(&flags.tls_cert_file), path(&flags.tls_private_key_file)),
         service_account_key: path(&flags.service_account_signing_key_file),
         kubelet_client: (path(&flags.kubelet_client_certificate_file), path(&flags.kubelet_client_key_file)),
@@ -206,7 +208,7 @@ mod tests {
             "kubelet-client-certificate-file",
             "kubelet-client-key-file",
         ];
-        let given = needed.map(|flag| format!("--{flag}=x")).into_iter();
+        let given = needed.map(|flag| format!("--{flag}=x=x")).into_iter();
         let given = given.chain(["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"].map(str::to_owned));
         let program = Program::parse_from(std::iter::once("server".to_owned()).chain(given));
         let options =

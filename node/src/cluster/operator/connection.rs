@@ -38,6 +38,8 @@ pub fn find_kubeconfig() -> Option<PathBuf> {
 pub struct Cluster {
     /// URL of its API.
     pub url: String,
+    /// Whether the context has the name that a server gives it.
+    pub is_kontiki: bool,
     pub(super) client: Client,
     pub(super) credentials: Credentials,
 }
@@ -70,7 +72,8 @@ impl Cluster {
 
     fn parse(text: &[u8], directory: &Path) -> Result<Self> {
         let read = |file: &Path| std::fs::read(directory.join(file));
-        let (cluster, user) = Kubeconfig::parse(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))?.resolve()?;
+        let kubeconfig = Kubeconfig::parse(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))?;
+        let ((cluster, user), is_kontiki) = (kubeconfig.resolve()?, kubeconfig.current_context == NAME);
         let is_plain = !cluster.insecure_skip_tls_verify && cluster.proxy_url.is_empty() && cluster.tls_server_name.is_empty();
         ensure!(is_plain, "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name");
         let ca = cluster.ca_certificates(&read)?.context("the cluster has no certificate-authority")?;
@@ -82,7 +85,9 @@ impl Cluster {
         };
         let config = HttpsConfig { servers: Vec::new(), authority_pem: String::from_utf8(ca)?, identity, token_file: None };
         let credentials = Credentials { config, authorization };
-        Ok(Self { client: credentials.client_of(vec![cluster.server.clone()])?, url: cluster.server, credentials })
+        // The URL may be a VIP that moves during a request. Listing it twice has a read retried once.
+        let client = credentials.client_of(vec![cluster.server.clone(); 2])?;
+        Ok(Self { client, url: cluster.server, is_kontiki, credentials })
     }
 
     /// A client of particular servers, with the same credentials.

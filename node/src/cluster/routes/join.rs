@@ -97,7 +97,7 @@ impl Routes {
         let validity =
             Validity::starting(Timestamp::now(), self.running.server.options.certificate_lifetime).map_err(unavailable)?;
         let user = certificates::node_user(&node.name);
-        let certificate = validity.issue(&self.ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
+        let certificate = validity.issue(&self.node_ca, &certificates::node_leaf(&user, &node.addresses), &node.public_key);
         (record.address, record.expires, record.rotation) = (node.addresses[0], Some(validity.not_after), rotation.clone());
         Ok(Issued { certificate: certificate.map_err(denied)?, rotation })
     }

@@ -31,20 +31,22 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Routes {
     running: Arc<Running>,
-    ca: Authority,
+    /// The certificate that clients trust.
+    ca: String,
+    node_ca: Authority,
     failures: Mutex<RateLimit>,
 }
 
 impl Routes {
     pub(super) fn new(running: Arc<Running>) -> Result<Self> {
-        let ca = Authority::read(&running.server.options.pki(), keys::CA)?;
-        Ok(Self { running, ca, failures: Mutex::default() })
+        let (ca, node_ca) = (running.server.ca_certificate()?, Authority::read(&running.server.options.pki(), keys::NODE_CA)?);
+        Ok(Self { running, ca, node_ca, failures: Mutex::default() })
     }
 
     fn info(&self) -> Info {
         let voters = of_store(&self.running).into_iter().filter(|member| !member.is_learner);
         Info {
-            ca: self.ca.certificate().to_owned(),
+            ca: self.ca.clone(),
             time: Timestamp::now(),
             epoch: self.running.server.state.get().epoch,
             servers: voters.map(|member| member.peer.ip()).collect(),

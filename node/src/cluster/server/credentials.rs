@@ -6,7 +6,7 @@ use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_client::{Client, https::HttpsConfig};
 use kontiki_deploy::{
-    files::{SECRET, write_atomically},
+    files::{PUBLIC, SECRET, write_atomically},
     pki::{Authority, Leaf},
 };
 use kontiki_store::TlsFiles;
@@ -27,6 +27,8 @@ const API_SERVER: &str = "apiserver";
 const KUBELET_CLIENT: &str = "apiserver-kubelet-client";
 const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 const STORE: &str = "store";
+/// The certificates of the cluster's CA and of the nodes'.
+const CLIENT_CAS: &str = "client-ca.crt";
 const ADMIN: &str = "admin";
 /// Several servers may join at once.
 const LEARNERS_MAX: usize = 8;
@@ -37,7 +39,9 @@ impl Enrolled {
     pub fn credentials(&self) -> Credentials {
         let pki = self.options.pki();
         Credentials {
-            client_ca: pki.join("ca.crt"),
+            root_ca: pki.join("ca.crt"),
+            client_ca: pki.join(CLIENT_CAS),
+            kubelet_ca: pki.join("node-ca.crt"),
             serving: certificates::paths(&pki, API_SERVER),
             service_account_key: pki.join(keys::SERVICE_ACCOUNT_KEY),
             kubelet_client: certificates::paths(&pki, KUBELET_CLIENT),
@@ -88,7 +92,8 @@ impl Enrolled {
     pub(in crate::cluster) fn sign_certificates(&self) -> Result<()> {
         let (state, pki) = (self.state.get(), self.options.pki());
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
-        let ca = Authority::read(&pki, keys::CA)?;
+        let (ca, node_ca) = (Authority::read(&pki, keys::CA)?, Authority::read(&pki, keys::NODE_CA)?);
+        write_atomically(&pki.join(CLIENT_CAS), [ca.certificate(), node_ca.certificate()].concat().as_bytes(), PUBLIC)?;
         let (store_ca, front_proxy_ca) = (Authority::read(&pki, keys::STORE_CA)?, Authority::read(&pki, keys::FRONT_PROXY_CA)?);
         let (dns_names, addresses) = self.api_sans()?;
         let master = |common_name| Leaf { common_name, organizations: &["system:masters"], ..Leaf::default() };
@@ -102,7 +107,7 @@ impl Enrolled {
             (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),
             (FRONT_PROXY_CLIENT, &front_proxy_ca, Leaf { common_name: "front-proxy-client", ..Leaf::default() }),
             (STORE, &store_ca, Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() }),
-            (agent::CERTIFICATE, &ca, certificates::node_leaf(&node_user, &state.addresses)),
+            (agent::CERTIFICATE, &node_ca, certificates::node_leaf(&node_user, &state.addresses)),
         ];
         for (name, ca, leaf) in leaves {
             certificates::write(&pki, name, &validity.sign(ca, &leaf)?)?;

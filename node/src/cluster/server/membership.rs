@@ -90,6 +90,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
     check_epoch(server).await?;
     let (state, directory) = (server.state.get(), server.options.store_directory());
     match (state.phase, identity::read(&directory)?) {
+        (Phase::Resetting, _) => bail!("a reset of this server was interrupted; run `kontiki server --cluster-reset` again"),
         (Phase::Creating, _) | (Phase::Member, Some(_)) => return Ok(()),
         (Phase::Member, None) if state.other_servers().is_empty() => bail!(
             "{} is missing and no other server has a copy; restore it, or delete {} to start an empty cluster",
@@ -101,15 +102,13 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
             if !is_unknown(&cluster_client(server)?, known.member_id).await {
                 return Ok(());
             }
+            fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))?;
         }
         (Phase::Member | Phase::Joining, None) => {}
     }
-    server.state.update(|state| state.phase = Phase::Joining)?;
-    if directory.exists() {
-        fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))?;
-    }
     let request = AddMember { name: state.name, peer: server.peer_address() };
     let added = add(&cluster_client(server)?, &request).await.context("cannot add this server to the store")?;
+    server.state.update(|state| state.phase = Phase::Joining)?;
     kontiki_deploy::files::create_directory(&directory)?;
     Ok(identity::write(
         &directory,

@@ -19,11 +19,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use kontiki_client::Client;
+use kontiki_apiserver::service::Handle;
+use kontiki_client::{Client, https::HttpsTransport};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::membership::check_epoch;
 pub use self::{enrollment::enroll, reset::reset};
 use super::{
     agent::Identity,
@@ -38,6 +40,8 @@ use super::{
 };
 use crate::{agent, client, server};
 
+/// How long a server's agent waits for the API before it starts anyway.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
 /// The longest lifetime of a leaf certificate, and the default.
 pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -176,6 +180,7 @@ impl Enrolled {
         // The VIP and 127.0.0.1 have to reach the API too.
         options.api_server.entrances.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         let prepared = server::prepare(options)?;
+        agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
         let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
         let store = member.store.clone();
         let api = member.start_api(&cancel).await?;
@@ -193,13 +198,8 @@ impl Enrolled {
         let transport = agent.as_ref().map(|agent| agent::connect(&agent.options)).transpose()?;
         let (bootstrapped, stop) = (api.handle().clone(), cancel.clone());
         if let Some((agent, transport)) = agent.zip(transport.clone()) {
-            let (api, cancel) = (bootstrapped.clone(), cancel.clone());
-            let run = async move {
-                // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
-                drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
-                agent::run_with(agent.options, transport, cancel, agent.machine_stops).await.context("agent")
-            };
-            parts.spawn_on(run, &agent.runtime);
+            let runtime = agent.runtime.clone();
+            parts.spawn_on(run_agent(agent, transport, Arc::clone(&running), bootstrapped.clone(), cancel.clone()), &runtime);
         }
         let tasks = tasks::run(Arc::clone(&running), bootstrapped, transport, on_created, stop);
         parts.spawn(tasks);
@@ -219,7 +219,19 @@ impl Enrolled {
     }
 }
 
-/// How long a server's agent waits for the API before it starts anyway.
-const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
-
-pub(super) use self::membership::check_epoch;
+/// Runs a server's agent. If it fails the server keeps running, because the quorum may depend on it.
+async fn run_agent(
+    agent: EmbeddedAgent,
+    transport: Arc<HttpsTransport>,
+    running: Arc<Running>,
+    api: Handle,
+    cancel: CancellationToken,
+) -> Result<()> {
+    // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
+    drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
+    if let Err(error) = agent::run_with(agent.options, transport, cancel.child_token(), agent.machine_stops).await {
+        running.report("run the agent", vec![format!("its agent has stopped, and starts again with the server: {error:#}")]);
+        cancel.cancelled().await;
+    }
+    Ok(())
+}

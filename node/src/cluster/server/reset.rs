@@ -12,7 +12,7 @@ use super::{Options, enrollment};
 use crate::cluster::{
     keys, machine,
     routes::is_listening,
-    state::{Phase, State},
+    state::{Phase, State, StateFile},
 };
 
 const START_DEADLINE: Duration = Duration::from_secs(120);
@@ -47,6 +47,8 @@ pub async fn reset(options: Options) -> Result<i64> {
         "this machine does not have the address {}; set --advertise-address",
         state.address()
     );
+    state.phase = Phase::Resetting;
+    StateFile::save(&directory, state.clone())?;
     keys::replace_store_ca(&options.pki())?;
     (state.servers, state.epoch) = (vec![state.address()], state.epoch + 1);
     let server = enrollment::finish(options, state, lock)?;
@@ -57,5 +59,6 @@ pub async fn reset(options: Options) -> Result<i64> {
     let revision = store.revision();
     store.shutdown().await;
     ready.context("the store did not become ready")?.context("the store member failed")?;
+    server.state.update(|state| state.phase = Phase::Member)?;
     Ok(revision)
 }

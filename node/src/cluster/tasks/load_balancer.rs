@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -129,8 +130,7 @@ fn plan(
     let is_ready = |node: &Node| node.status.conditions.iter().any(|entry| entry.r#type == "Ready" && entry.status == "True");
     nodes.retain(|(_, node)| is_ready(node) && !node.metadata.labels.contains_key(EXCLUDE_LABEL));
     nodes.sort_by(|one, other| one.0.cmp(&other.0));
-    let addresses = nodes.iter().take(NODES_MAX).flat_map(|(_, node)| &node.status.addresses);
-    let addresses: Vec<&String> = addresses.filter(|entry| entry.r#type == "InternalIP").map(|entry| &entry.address).collect();
+    let addresses: Vec<IpAddr> = nodes.iter().take(NODES_MAX).flat_map(|(_, node)| node.addresses()).collect();
     services.retain(|(_, service)| service.is_balanced() || service.condition().is_some());
     services.sort_by_cached_key(|(key, service)| {
         (service.ingress().is_empty(), service.metadata.creation_timestamp.clone(), key.clone())
@@ -151,14 +151,23 @@ fn plan(
         } else {
             owners.extend(service.spec.ports.iter().map(|port| (port.clone(), format!("the Service {key}"))));
             let has_family =
-                |address: &&String| service.spec.ip_families.iter().any(|family| (family == "IPv6") == address.contains(':'));
-            Outcome::Addresses(addresses.iter().copied().filter(has_family).cloned().collect())
+                |address: &&IpAddr| service.spec.ip_families.iter().any(|family| (family == "IPv6") == address.is_ipv6());
+            Outcome::Addresses(addresses.iter().filter(has_family).map(IpAddr::to_string).collect())
         };
         if service.outcome().as_ref() != Some(&outcome) {
             plan.push((key, outcome));
         }
     }
     plan
+}
+
+impl Node {
+    /// Its first internal address of each family. The node reports them itself, so their number is not trusted.
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let internal =
+            || self.status.addresses.iter().filter(|entry| entry.r#type == "InternalIP").flat_map(|entry| entry.address.parse());
+        internal().find(IpAddr::is_ipv4).into_iter().chain(internal().find(IpAddr::is_ipv6))
+    }
 }
 
 impl Service {

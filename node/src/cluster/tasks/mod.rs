@@ -75,7 +75,7 @@ impl Running {
     }
 
     /// Sets the problems of a task, which `kontiki status` shows, and logs those that are new.
-    fn report(&self, task: &'static str, problems: Vec<String>) {
+    pub(super) fn report(&self, task: &'static str, problems: Vec<String>) {
         let known = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
         problems.iter().filter(|problem| !known.contains(problem)).for_each(|problem| tracing::warn!("{problem}"));
     }

@@ -20,6 +20,7 @@ use crate::cluster::{
 };
 
 const LOCAL_INTERVAL: Duration = Duration::from_millis(500);
+const RENEWAL_BACKOFF: Duration = Duration::from_secs(30);
 const API_INTERVAL: Duration = Duration::from_secs(2);
 /// Lifetime of the tokens that the first server prints.
 const FIRST_TOKENS_TTL: Duration = Duration::from_hours(24);
@@ -34,10 +35,13 @@ pub async fn renew_certificates(running: Arc<Running>) {
         let is_due = server.validity.lock().needs_renewal(Timestamp::now());
         if is_due || rotation != done {
             let renewed = server.sign_certificates().and_then(|()| server.state.update(|state| state.rotation = rotation));
-            running.report_result(
-                "renew the certificates",
-                renewed.inspect(|()| tracing::info!("renewed the server's certificates")),
-            );
+            let has_failed = renewed.is_err();
+            running.report_result("renew the certificates", renewed);
+            if has_failed {
+                sleep_with_jitter(RENEWAL_BACKOFF).await;
+            } else {
+                tracing::info!("renewed the server's certificates");
+            }
         }
         sleep_with_jitter(LOCAL_INTERVAL).await;
     }

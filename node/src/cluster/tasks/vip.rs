@@ -34,6 +34,8 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
     };
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let (own, mut held_for) = (running.server.address(), 0_u32);
+    // A process that was killed a moment ago may have left the address here. Usually there is nothing to release.
+    drop(release(&netlink, own, vip).await);
     loop {
         let is_stopping = cancel.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_none();
         if !is_stopping && running.is_leader() && api.server().is_bootstrapped() {
