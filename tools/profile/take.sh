@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Takes the profile by which `make build` compiles (tools/profile.sh): a binary that counts what it does is put under load.
-# Worth doing after large changes, and needed for each new version of rustc. WORK= keeps what is built for the next time.
+# Records the optimization profile that `make build` uses (tools/profile.sh), by running an instrumented binary under load.
+# Run it after large changes and for each new version of rustc. WORK= names a directory that keeps the build for the next run.
 # usage: tools/profile/take.sh STORE_LOAD API_LOAD   (root; kubectl on the PATH; `rustup component add llvm-tools`)
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -22,14 +22,14 @@ finish() {
   [ -n "${WORK:-}" ] || rm -rf "$work"
 }
 trap finish EXIT
-say "a binary that counts"
+say "building an instrumented binary"
 RUSTFLAGS="-Cprofile-generate=$work/raw" CARGO_TARGET_DIR=$work/target cargo build --release --locked -p kontiki
 cp "$work/target/release/kontiki" "$work/kontiki"
-# What was built counted too. From here on each process of each node has a file of its own.
+# Build scripts are instrumented too; discard their counters. From here on each process writes its own file.
 rm -rf "$work/raw"
 export LLVM_PROFILE_FILE=$work/raw/%h-%p.profraw
 
-say "a store"
+say "loading a store"
 members=m0=http://127.0.0.1:41380,m1=http://127.0.0.1:41381,m2=http://127.0.0.1:41382
 ends=http://127.0.0.1:41370,http://127.0.0.1:41371,http://127.0.0.1:41372
 for n in 0 1 2; do
@@ -46,17 +46,26 @@ kill "${pids[@]}"
 wait "${pids[@]}" || true
 pids=()
 
-say "a cluster"
+say "loading a cluster"
 export KONTIKI_STATE=$state/cluster KUBECONFIG=$state/kubeconfig
-"$work/kontiki" up --name profile --port 28443 --servers 1 --agents 1 >&2
+# A node has its own file system, so the directory for the counters has to be mounted into it.
+mounts="extraMounts: [{hostPath: '$work/raw', containerPath: '$work/raw'}]"
+"$work/kontiki" up --name profile --port 28443 --config - >&2 <<EOF
+kind: Cluster
+apiVersion: kind.x-k8s.io/v1alpha4
+nodes: [{role: control-plane, $mounts}, {role: worker, $mounts}]
+EOF
 "$api_load" "$KUBECONFIG" 64 3 >&2
 k() { kubectl --cache-dir="$state/cache" "$@" >/dev/null; }
 k create deployment many --image=nowhere.invalid/none --replicas=50
 for _ in $(seq 20); do k get pods,deployments,events -o wide; k get pods -o yaml; k describe deployment many; done
 k apply --server-side -f "$here/../../examples/nginx.yaml"
 k delete --wait=false deployment many
-# `down` gives nobody time to write down its counts.
+# `down` kills the processes before they can write their counters.
 for node in agent-1 server-1; do "$work/kontiki" node stop $node --name profile >&2; done
+for node in agent-1 server-1; do
+  compgen -G "$work/raw/$node-*.profraw" >/dev/null || { say "$node wrote no counters"; exit 1; }
+done
 
 kept=$here/rustc-$(rustc --version | cut -d' ' -f2).profdata
 "$merge" merge --sparse "$work"/raw/*.profraw -o "$kept"
