@@ -309,7 +309,7 @@ async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
     let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
     let refused = stream.next().await;
-    assert_eq!((refused.canceled, refused.cancel_reason.as_str()), (true, "too many watches on one stream: it takes 10000"));
+    assert_eq!((refused.canceled, refused.cancel_reason.as_str()), (true, "too many watches on one stream: the limit is 10000"));
     stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(stream.next().await.canceled);
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
