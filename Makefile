@@ -37,7 +37,7 @@ test: setup-test
 	@$(MAKE) --no-print-directory unit end-to-end test-vm-short
 
 static-checks: setup-test
-	@$(MAKE) --no-print-directory --jobs=1 lint simulation
+	@MAKEFLAGS= $(MAKE) --no-print-directory lint simulation
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --no-run --lib --bins --test '[!l]*'
 
 # Tests that need root are ignored unless root runs them.

@@ -73,7 +73,7 @@ pub fn nodes_start_together(shared: &Shared) -> Result<()> {
     let records = shared.cluster.records();
     for node in records.nodes() {
         let said = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
-        ensure!(!said.contains("make interface"), "{node} did not start at the first try: {said}");
+        ensure!(!said.contains("create interface"), "{node} did not start at the first try: {said}");
     }
     Ok(())
 }
