@@ -432,7 +432,7 @@ fn a_server_ends_when_it_is_asked_to(shared: &Shared) -> Result<()> {
     let node = SERVERS[1];
     let log = shared.cluster.node(node).join("init.log");
     let ends = || -> Result<usize> {
-        Ok(std::fs::read_to_string(&log)?.lines().filter(|line| line.starts_with("server ended: Exited")).count())
+        Ok(std::fs::read_to_string(&log)?.lines().filter(|line| line.starts_with("server exited: Exited")).count())
     };
     let (before, running) = (ends()?, shared.cluster.processes(node, "server")?);
     ensure!(running.len() == 1, "{node} runs {running:?}");

@@ -135,14 +135,17 @@ fn load_balancer_answers_on_every_node(kubectl: &Kubectl) -> Result<()> {
 
 fn has_the_defaults(kubectl: &Kubectl, server: &Machine<'_>) -> Result<()> {
     ensure!(kubectl.run(&["get", "storageclass"])?.contains("standard (default)"));
-    let roles = kubectl.run(&["get", "nodes", "-l", "node-role.kubernetes.io/control-plane", "-o", "name"])?;
-    ensure!(roles == "node/server-1\nnode/server-2\nnode/server-3\n", "{roles}");
+    wait("the servers' Nodes have their role", || {
+        let roles = kubectl.run(&["get", "nodes", "-l", "node-role.kubernetes.io/control-plane", "-o", "name"])?;
+        ensure!(roles == "node/server-1\nnode/server-2\nnode/server-3\n", "{roles}");
+        Ok(())
+    })?;
     wait("metrics are served", || kubectl.run(&["top", "node", "agent-2"]))?;
     kubectl.run(&["create", "secret", "generic", "hidden", &format!("--from-literal=key={SECRET}")])?;
     // `YS12YWx1ZS10aGF0` is the start of the value in base64. The ConfigMap shows that the search finds what is in the clear.
     kubectl.run(&["create", "configmap", "visible", "--from-literal=key=a-value-in-the-clear"])?;
     let search = |patterns: &str| server.shell(&format!("grep -rl {patterns} /var/lib/kontiki/server/store"));
-    search("a-value-in-the-clear")?;
+    wait("the ConfigMap is on this server's disk", || search("a-value-in-the-clear"))?;
     ensure!(search(&format!("-e {SECRET} -e YS12YWx1ZS10aGF0")).is_err(), "the Secret is stored in the clear");
     Ok(())
 }
