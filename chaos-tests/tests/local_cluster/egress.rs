@@ -57,7 +57,7 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
         for name in wiki listed.test host.kontiki.internal host.docker.internal 2001:db8::1; do
             test "$(echo hello | nc $name {EVERYWHERE})" = hello
         done
-        nslookup -type=a wiki.corp.test. 192.0.2.2 | grep 'Address: 192.0.2.2$'
+        nslookup -type=a wiki.corp.test. 192.0.2.2 | tee /dev/stderr | grep 'Address: 192.0.2.2$'
         nc host.docker.internal {LOOPBACK} 2>&1 | grep 'Connection refused'
         http_proxy=http://10.89.0.1:3128 wget -O- http://127.0.0.1:{LOOPBACK}/ 2>&1 | grep -E 'Connection refused|403 Forbidden'"#
     );

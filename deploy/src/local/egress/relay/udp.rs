@@ -11,8 +11,8 @@ use std::{
 };
 
 use nix::{
-    libc, setsockopt_impl,
-    sys::socket::{ControlMessageOwned, MsgFlags, UnknownCmsg, recvmsg, setsockopt, sockopt::SetBool},
+    libc,
+    sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, recvmsg, setsockopt, sockopt},
 };
 use parking_lot::Mutex;
 use socket2::SockRef;
@@ -24,7 +24,6 @@ use crate::local::egress::{
     destination::{Destination, Networks, is_on_link},
     host,
     link_sockets::{LinkSockets, back_off},
-    socket_table::ip_from_bytes,
 };
 
 /// A flow expires after this time without a datagram in either direction; conntrack's timeout for UDP streams.
@@ -33,14 +32,6 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// All flows share the listener's buffer.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
-
-// nix defines these options, and decodes their control messages, only with its `net` feature.
-#[derive(Clone)]
-struct OriginalDestinationV4;
-setsockopt_impl!(OriginalDestinationV4, libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR, bool, SetBool);
-#[derive(Clone)]
-struct OriginalDestinationV6;
-setsockopt_impl!(OriginalDestinationV6, libc::IPPROTO_IPV6, libc::IPV6_RECVORIGDSTADDR, bool, SetBool);
 
 /// Starts the relay for the IP family of `address` and returns the address it listens on.
 pub async fn start(
@@ -53,9 +44,9 @@ pub async fn start(
     let listener = sockets.bind_udp(address).await?;
     super::set_receive_buffer(&listener, RECEIVE_BUFFER_BYTES)?;
     if address.is_ipv4() {
-        setsockopt(&listener, OriginalDestinationV4, &true)?;
+        setsockopt(&listener, sockopt::Ipv4OrigDstAddr, &true)?;
     } else {
-        setsockopt(&listener, OriginalDestinationV6, &true)?;
+        setsockopt(&listener, sockopt::Ipv6OrigDstAddr, &true)?;
     }
     let address = listener.local_addr()?;
     services.spawn(Relay { sockets: sockets.clone(), networks, flows: HashMap::new(), flows_max }.serve(listener));
@@ -172,21 +163,12 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(Endpoints, usiz
     let (mut buffers, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(libc::sockaddr_in6));
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
     let server = message.cmsgs()?.find_map(|control| match control {
-        ControlMessageOwned::Unknown(control) => original_destination(&control),
+        ControlMessageOwned::Ipv4OrigDstAddr(address) => Some(SocketAddr::from(SockaddrIn::from(address))),
+        ControlMessageOwned::Ipv6OrigDstAddr(address) => Some(SocketAddr::from(SockaddrIn6::from(address))),
         _ => None,
     });
     let (client, server) = client.zip(server).ok_or_else(|| io::Error::other("the datagram has no original destination"))?;
     Ok((Endpoints { client, server }, message.bytes))
-}
-
-/// Decodes the `sockaddr_in` or `sockaddr_in6` of a control message.
-fn original_destination(control: &UnknownCmsg) -> Option<SocketAddr> {
-    let address = match (control.cmsg_header.cmsg_level, control.cmsg_header.cmsg_type) {
-        (libc::IPPROTO_IP, libc::IP_ORIGDSTADDR) => control.data_bytes.get(4..8)?,
-        (libc::IPPROTO_IPV6, libc::IPV6_ORIGDSTADDR) => control.data_bytes.get(8..24)?,
-        _ => return None,
-    };
-    Some(SocketAddr::new(ip_from_bytes(address)?, u16::from_be_bytes(*control.data_bytes.get(2..)?.first_chunk()?)))
 }
 
 #[cfg(test)]
