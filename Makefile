@@ -59,7 +59,7 @@ simulate: setup
 	$(SIMULATION) $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
 
 end-to-end: build
-	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_chaos
+	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
 # The release binary in a stock Debian virtual machine. DEBIAN=13 chooses the release; ARGS= passes options to tools/test-vm.sh.
 TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)

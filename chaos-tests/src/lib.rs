@@ -22,5 +22,6 @@ pub mod registry;
 pub mod scenario;
 pub mod storage_driver;
 pub mod store;
+pub mod suites;
 pub mod tiny_image;
 pub mod workload;

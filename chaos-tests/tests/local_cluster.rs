@@ -1,4 +1,4 @@
-//! Local clusters as users meet them. Each test has its own machine ([`Host`]) and its own cluster.
+//! Local clusters as users meet them. Each test has its own machine and its own cluster.
 
 #[path = "local_cluster/cluster_dns.rs"]
 mod cluster_dns;
@@ -19,11 +19,7 @@ mod workloads;
 
 use std::process::ExitCode;
 
-use anyhow::Result;
-use kontiki_chaos_tests::{cluster::binary, host::Host, kubectl::programs, registry::test_files};
-use libtest_mimic::{Arguments, Failed, Trial};
-
-type Test = fn(&Host) -> Result<()>;
+use kontiki_chaos_tests::suites::{self, Test};
 
 const SUITES: [(&str, &[(&str, Test)]); 8] = [
     ("cluster_dns", cluster_dns::TESTS),
@@ -37,18 +33,5 @@ const SUITES: [(&str, &[(&str, Test)]); 8] = [
 ];
 
 fn main() -> ExitCode {
-    let can_run = binary().is_some() && test_files().is_some() && nix::unistd::geteuid().is_root() && !programs().is_empty();
-    if !can_run {
-        eprintln!("skipped: these tests need root and kubectl, and are run by `make end-to-end`");
-        if std::env::var_os("CI").is_some() {
-            eprintln!("in CI a skip is a failure");
-            return ExitCode::FAILURE;
-        }
-    }
-    let trial = |suite: &str, &(name, test): &(&str, Test)| {
-        let run = move || Host::isolated(test).map_err(|error| Failed::from(format!("{error:#}")));
-        Trial::test(format!("{suite}::{name}"), run).with_ignored_flag(!can_run)
-    };
-    let trials = SUITES.iter().flat_map(|(suite, tests)| tests.iter().map(move |test| trial(suite, test)));
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
+    suites::run(&SUITES)
 }

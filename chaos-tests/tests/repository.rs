@@ -38,7 +38,7 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 19] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
@@ -46,7 +46,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
     ("store", &["proto", "metrics", "judge"]),
     ("store/judge", &["proto"]),
     ("apiserver", &["proto", "metrics", "cel", "api", "store"]),
-    ("client", &["api"]),
+    ("client", &["proto", "api"]),
     ("controllers", &["metrics", "api", "client"]),
     ("scheduler", &["metrics", "api", "client"]),
     ("proxy", &["metrics", "api", "client"]),
@@ -57,7 +57,8 @@ const ARROWS: [(&str, &[&str]); 18] = [
         "node",
         &["proto", "metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"],
     ),
-    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node"]),
+    ("ctl", &["proto", "api", "client"]),
+    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl"]),
     ("load", &["proto", "api", "client"]),
     ("chaos-tests", &["proto", "judge"]),
 ];

@@ -102,15 +102,21 @@ pub mod dra {
     }
 }
 
+/// The Kubernetes API over gRPC, package `kontiki.api.v1`. Its messages gain fields: build them with `..Default::default()`.
+#[allow(clippy::all, clippy::large_futures)]
+pub mod api {
+    include!(concat!(env!("OUT_DIR"), "/kontiki.api.v1.rs"));
+}
+
 /// Kontiki's own packages, nested as they are named.
 #[allow(clippy::all)]
 pub mod kontiki {
-    /// The Kubernetes API over gRPC.
+    /// Get, List and Watch as release 0.1.0 defined them, for existing programs. [`crate::api`] is the whole API.
     pub mod api {
         /// Version 1.
         #[allow(clippy::large_futures)]
         pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/kontiki.api.v1.rs"));
+            include!(concat!(env!("OUT_DIR"), "/released/kontiki.api.v1.rs"));
         }
     }
     /// What members of the store write and say to each other.

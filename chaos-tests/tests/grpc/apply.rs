@@ -1,0 +1,5 @@
+//! The commands that read manifests or change objects.
+
+use crate::Test;
+
+pub const TESTS: &[(&str, Test)] = &[];

@@ -1,0 +1,5 @@
+//! Logs, exec, attach and port forwarding over gRPC.
+
+use crate::Test;
+
+pub const TESTS: &[(&str, Test)] = &[];
