@@ -6,11 +6,13 @@
 //! Invariant: a [`reflector::Reflector`] never goes back to an older state and never permanently misses a change; each callback
 //! reports the change relative to the previous one.
 //!
-//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller combines.
+//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller combines. [`grpc`] is a separate client of
+//! the gRPC API, for programs outside the cluster's own components.
 
 pub mod client;
 pub mod error;
 pub mod events;
+pub mod grpc;
 pub mod https;
 pub mod leader;
 pub mod list_watch;

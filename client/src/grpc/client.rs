@@ -1,0 +1,250 @@
+//! The client, and the deadline, retries and failover that all of its calls share.
+
+use std::{
+    fmt,
+    path::Path,
+    sync::{Arc, Once, Weak},
+    time::Duration,
+};
+
+use futures::{Stream, StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
+use http::uri::PathAndQuery;
+use kontiki_proto::codec::FittingCodec;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::{Extensions, Request, client::Grpc, metadata::MetadataMap};
+
+use super::{
+    Config, Error,
+    connection::Connection,
+    failover::Failover,
+    from_object,
+    headers::Headers,
+    proto, resource,
+    retry::{self, Access},
+};
+
+/// Limit of one response message; above the server's own limit.
+const MESSAGE_BYTES_MAX: usize = 1 << 30;
+/// A longer timeout is shortened to this, which the clock and the `grpc-timeout` header can represent.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The delay of the first discovery of servers, which spares short-lived programs the request.
+const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The responses of a streaming call. An error is the last item. Dropping the stream cancels the call.
+pub type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
+
+/// A client of the gRPC API. Clones share one connection.
+#[derive(Clone)]
+pub struct Client {
+    shared: Arc<Shared>,
+    timeout: Duration,
+}
+
+struct Shared {
+    config: Config,
+    headers: Headers,
+    failover: Failover,
+    discovery: Once,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("Client").field(&self.shared.config).finish()
+    }
+}
+
+impl Client {
+    /// Validates the settings. The first call connects.
+    pub fn new(config: Config) -> Result<Self, Error> {
+        let (headers, failover) = (Headers::new(&config)?, Failover::new(&config)?);
+        let timeout = config.timeout.min(TIMEOUT_MAX);
+        Ok(Self { shared: Arc::new(Shared { config, headers, failover, discovery: Once::new() }), timeout })
+    }
+
+    /// A client with the settings of [`Config::load`].
+    pub fn from_kubeconfig(path: Option<&Path>, context: Option<&str>) -> Result<Self, Error> {
+        Self::new(Config::load(path, context)?)
+    }
+
+    /// A client on the same connection with another [`Config::timeout`].
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { shared: Arc::clone(&self.shared), timeout: timeout.min(TIMEOUT_MAX) }
+    }
+
+    /// The context's namespace, or `default`.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        &self.shared.config.namespace
+    }
+
+    /// Name of the kubeconfig's context; empty without a kubeconfig.
+    #[must_use]
+    pub fn context(&self) -> &str {
+        &self.shared.config.context
+    }
+
+    /// URL of the first configured server.
+    #[must_use]
+    pub fn server(&self) -> &str {
+        self.shared.config.servers.first().map_or("", String::as_str)
+    }
+
+    /// Reads the endpoints of the `default/kubernetes` Service, and returns the URLs of all servers in the order of failover.
+    ///
+    /// With [`Config::discover_servers`], the client does this itself a second after its first call, and then every minute.
+    pub async fn discover_servers(&self) -> Result<Vec<String>, Error> {
+        let resource = Some(resource("discovery.k8s.io/v1", "endpointslices", "default"));
+        let slice = self.get(proto::GetRequest { resource, name: "kubernetes".to_owned(), ..Default::default() }).await?;
+        self.shared.failover.set_discovered(&from_object(&slice)?);
+        Ok(self.shared.failover.urls())
+    }
+
+    pub(super) async fn unary<Q, R>(&self, path: &'static str, access: Access, message: Q) -> Result<R, Error>
+    where
+        Q: Message + Clone + 'static,
+        R: Message + Default + 'static,
+    {
+        let attempt = |connection: Connection, metadata, remaining| {
+            let mut request = Request::from_parts(metadata, Extensions::new(), message.clone());
+            request.set_timeout(remaining);
+            Box::pin(async move {
+                let response = grpc(connection).unary(request, PathAndQuery::from_static(path), FittingCodec::default()).await?;
+                Ok(response.into_inner())
+            }) as BoxFuture<'static, _>
+        };
+        self.call(access, attempt).await
+    }
+
+    pub(super) async fn server_streaming<Q, R>(&self, path: &'static str, message: Q) -> Result<ResponseStream<R>, Error>
+    where
+        Q: Message + Clone + 'static,
+        R: Message + Default + 'static,
+    {
+        self.call(Access::Read, |connection, metadata, _| {
+            self.open(connection, metadata, path, tokio_stream::once(message.clone()))
+        })
+        .await
+    }
+
+    pub(super) async fn bidirectional<Q, R>(
+        &self,
+        path: &'static str,
+        input: BoxStream<'static, Q>,
+    ) -> Result<ResponseStream<R>, Error>
+    where
+        Q: Message + 'static,
+        R: Message + Default + 'static,
+    {
+        // HTTP/2 resets a stream only when both of its halves are dropped, so the input has to end with the output.
+        let dropped = CancellationToken::new();
+        let input = input.take_until(dropped.clone().cancelled_owned());
+        let guard = dropped.drop_guard();
+        // The input cannot be replayed, so only connecting is retried.
+        let connect = |connection, metadata, _| Box::pin(std::future::ready(Ok((connection, metadata)))) as BoxFuture<'static, _>;
+        let (connection, metadata): (Connection, _) = self.call(Access::Write, connect).await?;
+        let opening = self.open(connection.clone(), metadata, path, input);
+        let output = self.finish(&connection, Instant::now() + self.timeout, opening).await?;
+        let keep_guard = move |_: &Result<R, Error>| {
+            let _ = &guard;
+        };
+        Ok(output.inspect(keep_guard).boxed())
+    }
+
+    fn open<Q, R>(
+        &self,
+        connection: Connection,
+        metadata: MetadataMap,
+        path: &'static str,
+        input: impl Stream<Item = Q> + Send + 'static,
+    ) -> BoxFuture<'static, Result<ResponseStream<R>, tonic::Status>>
+    where
+        Q: Message + 'static,
+        R: Message + Default + 'static,
+    {
+        let (client, request) = (self.clone(), Request::from_parts(metadata, Extensions::new(), input));
+        Box::pin(async move {
+            let mut grpc = grpc(connection.clone());
+            let response = grpc.streaming(request, PathAndQuery::from_static(path), FittingCodec::<Q, R>::default()).await?;
+            let convert = move |status| client.failed(&connection, Error::from_grpc(&status, &connection.endpoint.url));
+            Ok(response.into_inner().map_err(convert).boxed())
+        })
+    }
+
+    /// Runs `attempt`, which also gets the remaining time, until it succeeds, fails for good or the deadline passes.
+    async fn call<T>(
+        &self,
+        access: Access,
+        attempt: impl Fn(Connection, MetadataMap, Duration) -> BoxFuture<'static, Result<T, tonic::Status>>,
+    ) -> Result<T, Error> {
+        let Shared { config, headers, failover, discovery } = &*self.shared;
+        if config.discover_servers {
+            discovery.call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
+        }
+        let (deadline, mut retries) = (Instant::now() + self.timeout, 0);
+        loop {
+            let error = match tokio::time::timeout_at(deadline, failover.connection()).await {
+                Ok(Ok(connection)) => {
+                    let metadata = MetadataMap::from_headers(headers.get().await?);
+                    let response = attempt(connection.clone(), metadata, deadline - Instant::now());
+                    match self.finish(&connection, deadline, response).await {
+                        Ok(response) => return Ok(response),
+                        Err(error) => error,
+                    }
+                }
+                Ok(Err(error)) => error,
+                Err(_) => Error::Timeout(self.timeout),
+            };
+            match retry::delay(&error, access, retries, failover.has_connected()).map(retry::jitter) {
+                Some(delay) if Instant::now() + delay < deadline => tokio::time::sleep(delay).await,
+                _ => return Err(error),
+            }
+            retries += 1;
+        }
+    }
+
+    async fn finish<T>(
+        &self,
+        connection: &Connection,
+        deadline: Instant,
+        response: BoxFuture<'static, Result<T, tonic::Status>>,
+    ) -> Result<T, Error> {
+        match tokio::time::timeout_at(deadline, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(status)) => Err(self.failed(connection, Error::from_grpc(&status, &connection.endpoint.url))),
+            Err(_) => Err(self.failed(connection, Error::Timeout(self.timeout))),
+        }
+    }
+
+    fn failed(&self, connection: &Connection, error: Error) -> Error {
+        if retry::should_fail_over(&error) {
+            self.shared.failover.demote(&connection.endpoint);
+        }
+        error
+    }
+}
+
+fn grpc(connection: Connection) -> Grpc<Connection> {
+    let origin = connection.endpoint.origin.clone();
+    Grpc::with_origin(connection, origin).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// Runs until the client is dropped or the server denies the request. It is boxed because it makes calls itself.
+fn keep_discovering(shared: Weak<Shared>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::time::sleep(DISCOVERY_DELAY).await;
+        while let Some(shared) = shared.upgrade() {
+            let result = Client { shared, timeout: DISCOVERY_INTERVAL }.discover_servers().await;
+            if let Err(error) = result {
+                tracing::debug!(%error, "cannot discover the API servers");
+                if error.reason() == "Forbidden" {
+                    return;
+                }
+            }
+            tokio::time::sleep(retry::jitter(DISCOVERY_INTERVAL)).await;
+        }
+    })
+}

@@ -1,0 +1,194 @@
+//! One HTTP/2 connection to one API server, as the transport of a tonic client.
+
+use std::{
+    error::Error as _,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::future::BoxFuture;
+use http::{Request, Response, Uri, header};
+use http_body_util::{BodyExt, Limited};
+use hyper::{body::Incoming, client::conn::http2};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::{
+    client::Resumption,
+    pki_types::{CertificateDer, ServerName, pem::PemObject},
+};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::body::Body;
+
+use super::{Config, Error, Status, error::root_cause};
+
+/// Deadline of the TCP and TLS handshakes together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval of pings on a silent connection, and how long each may take.
+const KEEPALIVE: Duration = Duration::from_secs(5);
+/// Bytes that a server may send on one stream before the caller reads them.
+const STREAM_WINDOW: u32 = 2 << 20;
+/// Far above the stream window, so that streams which the caller does not read cannot block the others.
+const CONNECTION_WINDOW: u32 = 1 << 30;
+/// Limit of the headers and trailers, which carry an error's Status.
+const HEADER_BYTES_MAX: u32 = 16 << 20;
+/// Limit of a response body that is not gRPC.
+const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The address of an API server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Endpoint {
+    pub url: String,
+    pub origin: Uri,
+    host: String,
+    /// The name to verify in the server's certificate.
+    name: ServerName<'static>,
+}
+
+/// The URL of a host, which may be an IPv6 address.
+pub(super) fn url(host: &str, port: &str) -> String {
+    if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") }
+}
+
+impl Endpoint {
+    /// An empty `tls_server_name` means the URL's host.
+    pub fn parse(url: &str, tls_server_name: &str) -> Result<Self, Error> {
+        let invalid = || Error::Configuration(format!("server {url:?}: expected https://HOST:PORT"));
+        let origin: Uri = url.parse().map_err(|_| invalid())?;
+        let (Some("https"), Some(host), "/", None) = (origin.scheme_str(), origin.host(), origin.path(), origin.query()) else {
+            return Err(invalid());
+        };
+        if origin.port_u16().is_none() && origin.authority().is_some_and(|authority| authority != host) {
+            return Err(invalid());
+        }
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let name = if tls_server_name.is_empty() { &host } else { tls_server_name };
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|_| Error::Configuration(format!("server {url:?}: {name:?} is not a DNS name or an IP address")))?;
+        Ok(Self { url: url.to_owned(), origin, host, name })
+    }
+}
+
+pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
+    let invalid = |error: &dyn std::fmt::Display| Error::Configuration(format!("certificate authority: {error}"));
+    let mut roots = rustls::RootCertStore::empty();
+    if config.ca_pem.is_empty() {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    for certificate in CertificateDer::pem_slice_iter(config.ca_pem.as_bytes()) {
+        roots.add(certificate.map_err(|error| invalid(&error))?).map_err(|error| invalid(&error))?;
+    }
+    if roots.is_empty() {
+        return Err(invalid(&"no PEM certificate found"));
+    }
+    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Error::Configuration(error.to_string()))?
+        .with_root_certificates(roots);
+    let mut tls = match &config.identity {
+        Some(identity) => builder.with_client_cert_resolver(Arc::clone(identity)),
+        None => builder.with_no_client_auth(),
+    };
+    // A resumed session would keep a client certificate that has been renewed since.
+    tls.resumption = Resumption::disabled();
+    // With HTTP/1.1 on offer, a server without HTTP/2 completes the handshake and can be reported as unsupported.
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(tls).into())
+}
+
+/// Clones share the connection, which closes when they and all of its streams are dropped.
+#[derive(Clone)]
+pub(super) struct Connection {
+    /// Also identifies the connection: each has its own allocation.
+    pub endpoint: Arc<Endpoint>,
+    sender: http2::SendRequest<Body>,
+}
+
+impl Connection {
+    pub async fn open(endpoint: Endpoint, tls: &TlsConnector) -> Result<Self, Error> {
+        let failed = |message: String| Error::Connect { server: endpoint.url.clone(), message };
+        let handshake = async {
+            let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.origin.port_u16().unwrap_or(443))).await?;
+            stream.set_nodelay(true)?;
+            tls.connect(endpoint.name.clone(), stream).await
+        };
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(handshake))
+            .await
+            .map_err(|_| failed(format!("no response within {CONNECT_TIMEOUT:?}")))?
+            .map_err(|error| failed(error.to_string()))?;
+        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+            return Err(Error::Unsupported { server: endpoint.url, message: "it does not support HTTP/2".to_owned() });
+        }
+        let (sender, driver) = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_header_list_size(HEADER_BYTES_MAX)
+            .handshake(TokioIo::new(Box::new(stream)))
+            .await
+            .map_err(|error| failed(root_cause(&error)))?;
+        // Its error also reaches every open stream.
+        tokio::spawn(driver);
+        Ok(Self { endpoint: Arc::new(endpoint), sender })
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
+
+impl tower::Service<Request<Body>> for Connection {
+    type Response = Response<Incoming>;
+    type Error = Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let (response, endpoint) = (self.sender.try_send_request(request), Arc::clone(&self.endpoint));
+        Box::pin(async move {
+            match response.await {
+                Ok(response) if is_grpc(&response) => Ok(response),
+                Ok(response) => Err(http_error(response, &endpoint.url).await),
+                Err(mut failure) => {
+                    let (was_sent, error) = (failure.take_message().is_none(), failure.into_error());
+                    let (server, message) = (endpoint.url.clone(), root_cause(&error));
+                    Err(if was_sent && !is_refused(&error) {
+                        Error::Disconnected { server, message }
+                    } else {
+                        Error::Connect { server, message }
+                    })
+                }
+            }
+        })
+    }
+}
+
+fn is_grpc(response: &Response<Incoming>) -> bool {
+    response.headers().get(header::CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Whether the server guarantees that it has not processed the request (RFC 9113, section 8.7).
+fn is_refused(error: &hyper::Error) -> bool {
+    error.source().and_then(|source| source.downcast_ref::<h2::Error>()).is_some_and(|error| {
+        let is_graceful_shutdown = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+        error.is_remote() && (is_graceful_shutdown || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
+}
+
+/// The error for a plain HTTP response: that of a proxy, of failed authentication, or of another Kubernetes.
+async fn http_error(response: Response<Incoming>, server: &str) -> Error {
+    let code = response.status();
+    if !matches!(code.as_u16(), 401 | 429 | 502..=504) {
+        return Error::Unsupported { server: server.to_owned(), message: format!("it returned HTTP {code}") };
+    }
+    let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
+    let status = body.ok().and_then(|body| serde_json::from_slice::<Status>(&body.to_bytes()).ok());
+    let fallback = || Status::failure(code.as_u16(), "", format!("{server} returned HTTP {code}"));
+    status.filter(|status| status.code == code.as_u16()).unwrap_or_else(fallback).into()
+}

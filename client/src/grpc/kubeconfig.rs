@@ -1,0 +1,175 @@
+//! Merges kubeconfig files and resolves a context to a [`Config`].
+//!
+//! As in kubectl, the first file that defines a name or `current-context` wins, and a relative path is relative to the file that
+//! contains it. Only the selected entries are validated.
+//! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files>
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use kontiki_api::kubeconfig::{Cluster, User};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Config, Error, Impersonation};
+
+struct File {
+    path: PathBuf,
+    content: Value,
+}
+
+/// A context, cluster or user, and the file that defines it.
+struct Entry<'a> {
+    kind: &'static str,
+    name: &'a str,
+    file: &'a Path,
+    fields: &'a Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Context {
+    cluster: String,
+    user: String,
+    namespace: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct ImpersonationFields {
+    r#as: String,
+    as_uid: String,
+    as_groups: Vec<String>,
+    as_user_extra: BTreeMap<String, Vec<String>>,
+}
+
+pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<Config, Error> {
+    let files = paths.iter().map(|path| File::read(path)).collect::<Result<Vec<_>, _>>()?;
+    let current = files.iter().find_map(|file| file.content["current-context"].as_str().filter(|name| !name.is_empty()));
+    let name = context.or(current).ok_or_else(|| invalid(&files, "current-context is not set; select a context"))?;
+    let context: Context = find(&files, "context", name)?.parse()?;
+    let mut config = Config { context: name.to_owned(), ..Config::default() };
+    if !context.namespace.is_empty() {
+        config.namespace = context.namespace;
+    }
+    set_cluster(&mut config, &find(&files, "cluster", &context.cluster)?)?;
+    if !context.user.is_empty() {
+        set_user(&mut config, &find(&files, "user", &context.user)?)?;
+    }
+    Ok(config)
+}
+
+impl File {
+    fn read(path: &Path) -> Result<Self, Error> {
+        let content = std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
+        let content = content.map_err(|error| Error::Configuration(format!("kubeconfig {}: {error}", path.display())))?;
+        Ok(Self { path: path.to_owned(), content })
+    }
+}
+
+fn parse(bytes: &[u8]) -> Result<Value, String> {
+    let text = decode_text(bytes).ok_or("the file is not UTF-8 or UTF-16 text")?;
+    let Some(document) = serde_norway::Deserializer::from_str(&text).next() else { return Ok(Value::Null) };
+    let mut yaml = serde_norway::Value::deserialize(document).map_err(|error| error.to_string())?;
+    yaml.apply_merge().map_err(|error| error.to_string())?;
+    let mut content = serde_json::to_value(yaml).map_err(|error| error.to_string())?;
+    remove_nulls(&mut content);
+    if content.is_object() || content.is_null() { Ok(content) } else { Err("the document is not a map".to_owned()) }
+}
+
+/// Windows PowerShell writes UTF-16 when output is redirected to a file.
+fn decode_text(bytes: &[u8]) -> Option<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
+    };
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    }
+}
+
+/// kubectl writes some empty fields as null.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+fn invalid(files: &[File], message: &str) -> Error {
+    let paths: Vec<_> = files.iter().map(|file| file.path.display().to_string()).collect();
+    Error::Configuration(format!("kubeconfig {}: {message}", paths.join(", ")))
+}
+
+fn find<'a>(files: &'a [File], kind: &'static str, name: &'a str) -> Result<Entry<'a>, Error> {
+    let list = format!("{kind}s");
+    let found = files.iter().find_map(|file| {
+        let entry = file.content[&list].as_array()?.iter().find(|entry| entry["name"] == name)?;
+        Some(Entry { kind, name, file: &file.path, fields: &entry[kind] })
+    });
+    found.ok_or_else(|| invalid(files, &format!("{kind} {name:?} does not exist")))
+}
+
+impl Entry<'_> {
+    fn invalid(&self, message: impl std::fmt::Display) -> Error {
+        Error::Configuration(format!("kubeconfig {}: {} {:?}: {message}", self.file.display(), self.kind, self.name))
+    }
+
+    fn parse<T: Default + for<'de> Deserialize<'de>>(&self) -> Result<T, Error> {
+        Option::deserialize(self.fields).map(Option::unwrap_or_default).map_err(|error| self.invalid(error))
+    }
+
+    fn reject(&self, unsupported: &[&str]) -> Result<(), Error> {
+        let is_set = |field: &&&str| self.fields.get(**field).is_some_and(|value| value != false && value != "");
+        unsupported.iter().find(is_set).map_or(Ok(()), |field| Err(self.invalid(format!("{field} is not supported"))))
+    }
+
+    fn resolve(&self, path: &Path) -> PathBuf {
+        self.file.parent().unwrap_or(Path::new("")).join(path)
+    }
+
+    fn pem(&self, field: &str, read: Result<Option<Vec<u8>>, kontiki_api::kubeconfig::Error>) -> Result<Option<String>, Error> {
+        let bytes = read.map_err(|error| self.invalid(format!("{field}: {error}")))?;
+        bytes.map(|bytes| decode_text(&bytes).ok_or_else(|| self.invalid(format!("{field} is not PEM")))).transpose()
+    }
+}
+
+fn set_cluster(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
+    entry.reject(&["insecure-skip-tls-verify", "proxy-url"])?;
+    let cluster: Cluster = entry.parse()?;
+    let read = |path: &Path| std::fs::read(entry.resolve(path));
+    config.ca_pem = entry.pem("certificate-authority", cluster.ca_certificates(&read))?.unwrap_or_default();
+    config.tls_server_name = cluster.tls_server_name;
+    config.servers = vec![cluster.server];
+    Ok(())
+}
+
+fn set_user(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
+    entry.reject(&["exec", "auth-provider", "username", "password"])?;
+    let user: User = entry.parse()?;
+    let read = |path: &Path| std::fs::read(entry.resolve(path));
+    config.identity = match (entry.pem("client-certificate", user.certificate(&read))?, entry.pem("client-key", user.key(&read))?)
+    {
+        (Some(certificate), Some(key)) => Some(crate::https::identity(&certificate, &key).map_err(|error| entry.invalid(error))?),
+        (None, None) => None,
+        _ => return Err(entry.invalid("client-certificate and client-key must be set together")),
+    };
+    if !user.token_file.is_empty() {
+        // The file is read again later, possibly from another working directory.
+        let path = std::path::absolute(entry.resolve(Path::new(&user.token_file)));
+        config.token_file = Some(path.map_err(|error| entry.invalid(error))?);
+    }
+    config.token = user.token;
+    let fields: ImpersonationFields = entry.parse()?;
+    let pairs = |(key, values): (String, Vec<String>)| values.into_iter().map(move |value| (key.clone(), value));
+    let extra = fields.as_user_extra.into_iter().flat_map(pairs).collect();
+    config.impersonation = Impersonation { user: fields.r#as, uid: fields.as_uid, groups: fields.as_groups, extra };
+    Ok(())
+}
