@@ -1,1 +1,131 @@
 //! The client commands of `kontiki`: kubectl's syntax, output and exit codes, over the gRPC API.
+//!
+//! [`main`] parses a command line and runs its command in a [`Session`]. A command turns its arguments into [`targets`],
+//! reads or changes the objects, and prints them with [`table`] or [`printers`]. These commands need only a kubeconfig, not root.
+//!
+//! Invariant: all output goes through [`output`], so that control characters in cluster data never reach a terminal.
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they do not escape cluster data; use crate::output")]
+
+mod api_resources;
+pub mod arguments;
+mod cluster_info;
+pub mod completion;
+mod connection;
+pub mod discovery;
+pub mod duration;
+pub mod error;
+mod events;
+mod get;
+pub mod jsonpath;
+pub mod object;
+pub mod output;
+pub mod printers;
+pub mod session;
+pub mod table;
+pub mod targets;
+mod version;
+
+use std::{ffi::OsString, process::ExitCode};
+
+use anyhow::{Context, Result};
+use clap::{Args, FromArgMatches, Subcommand};
+
+pub use crate::connection::{CONNECTION_HEADING, Connection};
+use crate::session::Session;
+
+#[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
+enum Command {
+    /// Display one or many objects
+    Get(get::Arguments),
+    /// List events, oldest first
+    Events(events::Arguments),
+    /// List the resources that the server serves
+    ApiResources(api_resources::Arguments),
+    /// Print the versions of this program and of the server
+    Version(version::Arguments),
+    /// Print the addresses of the control plane and of the cluster's services
+    ClusterInfo,
+}
+
+async fn dispatch(command: Command, session: &Session) -> Result<ExitCode> {
+    match command {
+        Command::Get(arguments) => get::run(&arguments, session).await,
+        Command::Events(arguments) => events::run(&arguments, session).await,
+        Command::ApiResources(arguments) => api_resources::run(&arguments, session).await,
+        Command::Version(arguments) => version::run(&arguments, Ok(session)).await,
+        Command::ClusterInfo => cluster_info::run(session).await,
+    }
+}
+
+/// Whether `name` is one of this crate's subcommands.
+#[must_use]
+pub fn is_command(name: &str) -> bool {
+    Command::has_subcommand(name)
+}
+
+/// Adds this crate's subcommands to `program`, each with the flags of [`Connection`].
+#[must_use]
+pub fn add_commands(program: clap::Command) -> clap::Command {
+    let flags = Connection::augment_args(clap::Command::new("connection"));
+    let commands = Command::augment_subcommands(clap::Command::new("commands"));
+    program.subcommands(commands.get_subcommands().map(|command| command.clone().args(flags.get_arguments().cloned())))
+}
+
+/// Runs a command line whose first argument [is a command](is_command) of this crate.
+#[must_use]
+pub fn main(arguments: Vec<OsString>) -> ExitCode {
+    let program = add_commands(clap::Command::new("kontiki").subcommand_required(true).args_override_self(true));
+    // `diff` reserves the exit code 1 for differences.
+    let failure = ExitCode::from(if arguments.get(1).is_some_and(|name| name == "diff") { 2 } else { 1 });
+    let arguments = arguments::rewrite_booleans(&program, arguments);
+    let parsed = program.try_get_matches_from(arguments).and_then(|matches| {
+        let flags = matches.subcommand().map_or(&matches, |(_, flags)| flags);
+        Ok((Command::from_arg_matches(&matches)?, Connection::from_arg_matches(flags)?))
+    });
+    let result = match parsed {
+        Ok((command, connection)) => block_on(async {
+            match (Session::new(&connection), command) {
+                (Ok(session), command) => Box::pin(dispatch(command, &session)).await,
+                (Err(error), Command::Version(arguments)) => version::run(&arguments, Err(error)).await,
+                (Err(error), _) => Err(error),
+            }
+        }),
+        Err(usage) => {
+            drop(usage.print());
+            return if usage.use_stderr() { failure } else { ExitCode::SUCCESS };
+        }
+    };
+    exit_code(result, failure)
+}
+
+/// Runs `command` in a new session, and reports its error as kubectl does.
+pub fn with_session(connection: &Connection, command: impl AsyncFnOnce(&Session) -> Result<ExitCode>) -> ExitCode {
+    exit_code(block_on(async { command(&Session::new(connection)?).await }), ExitCode::FAILURE)
+}
+
+fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the async runtime")?;
+    let result = runtime.block_on(future);
+    // A read of standard input cannot be cancelled, and must not delay the exit.
+    runtime.shutdown_background();
+    result
+}
+
+fn exit_code(result: Result<ExitCode>, failure: ExitCode) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        if output::is_closed(&error) {
+            return ExitCode::SUCCESS;
+        }
+        error::report(&error);
+        failure
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_flags_conflict() {
+        super::add_commands(clap::Command::new("kontiki")).debug_assert();
+    }
+}

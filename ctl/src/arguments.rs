@@ -1,0 +1,87 @@
+//! Rewrites the parts of kubectl's flag syntax that clap does not parse.
+
+use std::ffi::OsString;
+
+use clap::{ArgAction, Command};
+
+/// The long flags of [`crate::Connection`]. Each takes a value.
+const CONNECTION_FLAGS: [&str; 6] = ["--namespace", "--kubeconfig", "--context", "--request-timeout", "--as", "--as-group"];
+
+/// Moves the subcommand in front of leading connection flags: `kontiki -n a get pods` becomes `kontiki get -n a pods`.
+pub fn move_subcommand_first(arguments: &mut [OsString]) {
+    let mut index = 1;
+    while let Some(argument) = arguments.get(index).map(|argument| argument.to_string_lossy()) {
+        if argument == "-n" || CONNECTION_FLAGS.contains(&&*argument) {
+            index += 2;
+        } else if argument.starts_with("-n") || argument.split_once('=').is_some_and(|(flag, _)| CONNECTION_FLAGS.contains(&flag))
+        {
+            index += 1;
+        } else {
+            if !argument.starts_with('-') {
+                arguments[1..=index].rotate_right(1);
+            }
+            return;
+        }
+    }
+}
+
+/// Replaces `--flag=true` with `--flag` and removes `--flag=false`, for the flags of `program` that take no value.
+#[must_use]
+pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
+    let (mut command, mut rewritten) = (program, Vec::<OsString>::new());
+    let mut arguments = arguments.into_iter().peekable();
+    rewritten.extend(arguments.next());
+    while let Some(argument) = arguments.next_if(|argument| argument != "--") {
+        command = command.find_subcommand(&argument).unwrap_or(command);
+        match argument.to_str().and_then(|text| text.split_once('=')).filter(|(flag, _)| is_switch(command, flag)) {
+            Some((flag, "true" | "True" | "TRUE" | "t" | "T" | "1")) => rewritten.push(flag.into()),
+            Some((flag, "false" | "False" | "FALSE" | "f" | "F" | "0")) => rewritten.retain(|earlier| earlier != flag),
+            _ => rewritten.push(argument),
+        }
+    }
+    rewritten.extend(arguments);
+    rewritten
+}
+
+fn is_switch(command: &Command, flag: &str) -> bool {
+    command.get_arguments().filter(|argument| matches!(argument.get_action(), ArgAction::SetTrue)).any(|argument| {
+        argument.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
+            || argument.get_short().is_some_and(|short| flag == format!("-{short}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args;
+
+    use super::*;
+
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
+    #[test]
+    fn connection_flags_may_precede_the_subcommand() {
+        for (line, expected) in [
+            ("k -n get get pods", "k get -n get pods"),
+            ("k -na --context=b --as c rollout status d", "k rollout -na --context=b --as c status d"),
+            ("k get -n a", "k get -n a"),
+            ("k -n a --help", "k -n a --help"),
+            ("k -n", "k -n"),
+        ] {
+            let mut arguments = words(line);
+            move_subcommand_first(&mut arguments);
+            assert_eq!(arguments, words(expected));
+        }
+        let flags = crate::Connection::augment_args(Command::new("k"));
+        let longs: Vec<_> = flags.get_arguments().map(|flag| format!("--{}", flag.get_long().unwrap())).collect();
+        assert_eq!(longs, CONNECTION_FLAGS);
+    }
+
+    #[test]
+    fn switches_accept_a_boolean() {
+        let program = crate::add_commands(Command::new("k"));
+        let rewritten = rewrite_booleans(&program, words("k get --watch --watch=false -A=true --selector=true -- --watch=true"));
+        assert_eq!(rewritten, words("k get -A --selector=true -- --watch=true"));
+    }
+}

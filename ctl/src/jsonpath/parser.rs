@@ -1,0 +1,247 @@
+//! The syntax of JSONPath templates.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+
+/// Nested ranges, unions and filters at most; parsing and evaluation are recursive.
+const DEPTH_MAX: usize = 32;
+
+#[derive(Clone, Debug)]
+pub enum Node {
+    Text(String),
+    Expression(Path),
+    Range(Path, Vec<Node>),
+}
+
+pub type Path = Vec<Step>;
+
+#[derive(Clone, Debug)]
+pub enum Step {
+    Field(String),
+    Wildcard,
+    /// `..`: the value and every collection inside it.
+    Descendants,
+    Index(i64),
+    Slice {
+        start: Option<i64>,
+        end: Option<i64>,
+        step: usize,
+    },
+    Union(Vec<Path>),
+    /// Without a comparison, the path must exist.
+    Filter(Path, Option<(Operator, Path)>),
+    Literal(Value),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operator {
+    Equal,
+    NotEqual,
+    LessOrEqual,
+    GreaterOrEqual,
+    Less,
+    Greater,
+}
+
+const OPERATORS: [(&str, Operator); 6] = [
+    ("==", Operator::Equal),
+    ("!=", Operator::NotEqual),
+    ("<=", Operator::LessOrEqual),
+    (">=", Operator::GreaterOrEqual),
+    ("<", Operator::Less),
+    (">", Operator::Greater),
+];
+
+pub fn parse(source: &str) -> Result<Vec<Node>> {
+    Parser { rest: source }.nodes(0)
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+}
+
+impl<'a> Parser<'a> {
+    fn eat(&mut self, token: &str) -> bool {
+        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'a str {
+        let (taken, rest) = self.rest.split_at(self.rest.find(|character| !accept(character)).unwrap_or(self.rest.len()));
+        self.rest = rest;
+        taken
+    }
+
+    fn next(&mut self) -> Option<char> {
+        let character = self.rest.chars().next()?;
+        self.rest = &self.rest[character.len_utf8()..];
+        Some(character)
+    }
+
+    fn skip_spaces(&mut self) {
+        self.rest = self.rest.trim_start();
+    }
+
+    /// Parses up to the `{end}` of the enclosing range, or to the end of the template.
+    fn nodes(&mut self, depth: usize) -> Result<Vec<Node>> {
+        let mut nodes = Vec::new();
+        while !self.rest.is_empty() {
+            if !self.eat("{") {
+                nodes.push(Node::Text(self.take_while(|character| character != '{').to_owned()));
+                continue;
+            }
+            self.skip_spaces();
+            let (is_range, is_end) = if self.eat("range") { (true, false) } else { (false, self.eat("end")) };
+            let path = self.path(depth)?;
+            match self.next() {
+                Some('}') => {}
+                Some(other) => bail!("unrecognized character in action: {other:?}"),
+                None => bail!("unclosed action"),
+            }
+            if is_end {
+                ensure!(depth > 0, "not in range, nothing to end");
+                break;
+            }
+            nodes.push(if is_range { Node::Range(path, self.nodes(depth + 1)?) } else { Node::Expression(path) });
+        }
+        Ok(nodes)
+    }
+
+    /// Parses steps up to the first character that cannot start one.
+    fn path(&mut self, depth: usize) -> Result<Path> {
+        ensure!(depth < DEPTH_MAX, "the template is nested too deeply");
+        let mut path = Vec::new();
+        loop {
+            self.skip_spaces();
+            // As in kubectl, both `$` and `@` are the current value.
+            if self.eat("$") || self.eat("@") {
+                continue;
+            }
+            if self.eat("..") {
+                path.push(Step::Descendants);
+                path.extend(self.field());
+            } else if self.eat(".") {
+                path.extend(self.field());
+            } else if self.eat("[?(") {
+                path.push(self.filter(depth + 1)?);
+            } else if self.eat("[") {
+                path.push(self.subscripts(depth + 1)?);
+            } else if let Some(literal) = self.literal()? {
+                path.push(Step::Literal(literal));
+            } else {
+                return Ok(path);
+            }
+        }
+    }
+
+    /// Parses the name after a dot, in which a backslash escapes the next character.
+    fn field(&mut self) -> Option<Step> {
+        let mut name = String::new();
+        loop {
+            name += self.take_while(|character| !character.is_whitespace() && !"\\.,[]$@{}()<>=!'\"".contains(character));
+            if !self.eat("\\") {
+                break;
+            }
+            name.extend(self.next());
+        }
+        match name.as_str() {
+            "" => None,
+            "*" => Some(Step::Wildcard),
+            _ => Some(Step::Field(name)),
+        }
+    }
+
+    fn literal(&mut self) -> Result<Option<Value>> {
+        match self.rest.chars().next() {
+            Some(quote @ ('"' | '\'')) => self.string(quote).map(|text| Some(text.into())),
+            Some('0'..='9' | '-' | '+') => {
+                let number = self.take_while(|character| character.is_ascii_digit() || "+-.".contains(character));
+                let parsed = number.parse::<i64>().map(Value::from).or_else(|_| number.parse::<f64>().map(Value::from));
+                parsed.ok().with_context(|| format!("cannot parse number {number}")).map(Some)
+            }
+            Some(first) if first.is_alphabetic() => match self.take_while(char::is_alphanumeric) {
+                "true" => Ok(Some(true.into())),
+                "false" => Ok(Some(false.into())),
+                other => bail!("unrecognized identifier {other}"),
+            },
+            _ => Ok(None),
+        }
+    }
+
+    fn string(&mut self, quote: char) -> Result<String> {
+        self.next();
+        let mut text = String::new();
+        loop {
+            text.push(match self.next().context("unterminated quoted string")? {
+                character if character == quote => return Ok(text),
+                '\\' => self.escape()?,
+                character => character,
+            });
+        }
+    }
+
+    /// Parses what follows the backslash of an escape sequence of Go.
+    fn escape(&mut self) -> Result<char> {
+        let start = self.rest;
+        let name = self.next().context("unterminated quoted string")?;
+        let (digits, length, radix) = match name {
+            'x' => (self.rest, 2, 16),
+            'u' => (self.rest, 4, 16),
+            'U' => (self.rest, 8, 16),
+            '0'..='3' => (start, 3, 8),
+            _ => {
+                let named = "abfnrtv\\'\"".chars().zip("\x07\x08\x0c\n\r\t\x0b\\'\"".chars()).find(|pair| pair.0 == name);
+                return named.map(|pair| pair.1).with_context(|| format!("invalid escape sequence \\{name}"));
+            }
+        };
+        let character = digits.split_at_checked(length).and_then(|(digits, rest)| {
+            self.rest = rest;
+            char::from_u32(u32::from_str_radix(digits, radix).ok()?)
+        });
+        character.with_context(|| format!("invalid escape sequence \\{name}"))
+    }
+
+    fn filter(&mut self, depth: usize) -> Result<Step> {
+        let left = self.path(depth)?;
+        let operator = OPERATORS.into_iter().find(|(token, _)| self.eat(token));
+        let comparison = operator.map(|(_, operator)| self.path(depth).map(|right| (operator, right))).transpose()?;
+        ensure!(self.eat(")]"), "unterminated filter");
+        Ok(Step::Filter(left, comparison))
+    }
+
+    fn subscripts(&mut self, depth: usize) -> Result<Step> {
+        let mut alternatives = Vec::new();
+        loop {
+            self.skip_spaces();
+            alternatives.push(self.subscript(depth)?);
+            self.skip_spaces();
+            if self.eat("]") {
+                return Ok(Step::Union(alternatives));
+            }
+            ensure!(self.eat(","), "unterminated array");
+        }
+    }
+
+    fn subscript(&mut self, depth: usize) -> Result<Path> {
+        if let Some(quote) = ["'", "\""].into_iter().find(|quote| self.eat(quote)) {
+            // As in kubectl, a quoted key is itself a path: its dots separate fields unless they are escaped.
+            let key = self.take_while(|character| !quote.starts_with(character));
+            let mut parser = Parser { rest: &format!(".{key}") };
+            let path = parser.path(depth)?;
+            ensure!(self.eat(quote) && parser.rest.is_empty(), "invalid key {key}");
+            return Ok(path);
+        }
+        let text = self.take_while(|character| !matches!(character, ',' | ']')).trim();
+        let invalid = || format!("invalid array index {text}");
+        let bounds = if text == "*" { ":" } else { text }.split(':');
+        let bounds = bounds.map(|bound| (!bound.is_empty()).then(|| bound.parse::<i64>()).transpose());
+        let step = match bounds.collect::<Result<Vec<_>, _>>().ok().with_context(invalid)?[..] {
+            [index] => Step::Index(index.unwrap_or(0)),
+            [start, end] | [start, end, None] => Step::Slice { start, end, step: 1 },
+            [start, end, Some(step)] => {
+                Step::Slice { start, end, step: usize::try_from(step).ok().filter(|step| *step > 0).context("step must be > 0")? }
+            }
+            _ => bail!(invalid()),
+        };
+        Ok(vec![step])
+    }
+}

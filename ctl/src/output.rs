@@ -1,0 +1,118 @@
+//! Standard output and standard error: control characters in cluster data are escaped, and a failed write is an error.
+
+use std::{
+    borrow::Cow,
+    fmt::Display,
+    io::{self, ErrorKind, IsTerminal, Write},
+    sync::{Mutex, PoisonError},
+};
+
+use anyhow::Result;
+
+/// A failed write to standard output, as opposed to the same error on a socket.
+#[derive(Debug, thiserror::Error)]
+#[error("write to standard output")]
+struct StdoutError(#[source] io::Error);
+
+/// Writes and flushes `bytes` without escaping them.
+pub fn raw(bytes: &[u8]) -> Result<()> {
+    let mut stdout = io::stdout().lock();
+    Ok(stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(StdoutError)?)
+}
+
+/// Writes `text`, escaped as by [`escape`].
+pub fn write(text: &str) -> Result<()> {
+    raw(escape(text).as_bytes())
+}
+
+/// Writes `text`, escaped as by [`escape`], and a newline.
+pub fn line(text: impl Display) -> Result<()> {
+    write(&format!("{text}\n"))
+}
+
+/// Writes a chunk of a stream: exactly to a pipe or a file, and escaped to a terminal.
+pub fn data(bytes: &[u8]) -> Result<()> {
+    static INCOMPLETE: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+    if !io::stdout().is_terminal() {
+        return raw(bytes);
+    }
+    let text = decode_chunk(&mut INCOMPLETE.lock().unwrap_or_else(PoisonError::into_inner), bytes);
+    write(&text.replace("\r\n", "\n"))
+}
+
+/// Decodes `incomplete` and `chunk` as UTF-8. A character that the chunk cuts off is left in `incomplete` for the next call.
+fn decode_chunk(incomplete: &mut Vec<u8>, chunk: &[u8]) -> String {
+    let mut bytes = std::mem::take(incomplete);
+    bytes.extend_from_slice(chunk);
+    let tail = bytes.utf8_chunks().last().map_or(&[][..], |last| last.invalid());
+    if std::str::from_utf8(tail).is_err_and(|error| error.error_len().is_none()) {
+        *incomplete = bytes.split_off(bytes.len() - tail.len());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Writes an escaped line to standard error.
+pub fn note(text: impl Display) {
+    // There is nowhere to report a failure of standard error.
+    drop(io::stderr().write_all(escape(&format!("{text}\n")).as_bytes()));
+}
+
+/// Writes the server's warnings to standard error.
+pub fn warnings(warnings: &[String]) {
+    for warning in warnings {
+        note(format_args!("Warning: {warning}"));
+    }
+}
+
+/// Whether `error` means that the reader of standard output, such as `head`, has exited. That is not a failure.
+#[must_use]
+pub fn is_closed(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<StdoutError>().is_some_and(|error| error.0.kind() == ErrorKind::BrokenPipe)
+}
+
+/// Replaces control characters other than newline and tab with visible text. Escape becomes `^[`, as in kubectl.
+#[must_use]
+pub fn escape(text: &str) -> Cow<'_, str> {
+    escape_where(text, |character| character.is_control() && !matches!(character, '\n' | '\t'))
+}
+
+/// Like [`escape`], but also replaces newlines and tabs, which would break a table's layout.
+#[must_use]
+pub fn escape_cell(text: &str) -> Cow<'_, str> {
+    escape_where(text, char::is_control)
+}
+
+fn escape_where(text: &str, is_unsafe: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(&is_unsafe) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len() + 8);
+    for character in text.chars() {
+        match character {
+            _ if !is_unsafe(character) => escaped.push(character),
+            '\x1b' => escaped.push_str("^["),
+            '\n' | '\r' | '\t' => escaped.extend(character.escape_default()),
+            _ => escaped.push_str(&format!("\\x{:02x}", u32::from(character))),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_become_visible() {
+        assert_eq!(escape("a\x1b[2J\r\x07\u{9b}\x7f\té\n"), "a^[[2J\\r\\x07\\x9b\\x7f\té\n");
+        assert_eq!(escape_cell("a\tb\n"), "a\\tb\\n");
+    }
+
+    #[test]
+    fn a_character_may_span_chunks() {
+        let mut incomplete = Vec::new();
+        assert_eq!(decode_chunk(&mut incomplete, b"a\xe2\x82"), "a");
+        assert_eq!(decode_chunk(&mut incomplete, b"\xac\xff"), "€\u{fffd}");
+        assert!(incomplete.is_empty());
+    }
+}
