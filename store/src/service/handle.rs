@@ -310,6 +310,15 @@ impl Handle {
 
     /// Adds a member, which is then to be started.
     pub async fn member_add(&self, urls: Vec<String>, learner: bool, now_unix_nanos: u128) -> Result<pb::Member, Error> {
+        self.add(urls, learner, now_unix_nanos, self.core.options.strict_reconfig_check).await
+    }
+
+    /// Adds a learner even if the voters do not count as healthy yet, which etcd requires: a learner cannot cost the quorum.
+    pub async fn learner_add(&self, urls: Vec<String>, now_unix_nanos: u128) -> Result<pb::Member, Error> {
+        self.add(urls, true, now_unix_nanos, false).await
+    }
+
+    async fn add(&self, urls: Vec<String>, learner: bool, now_unix_nanos: u128, strict: bool) -> Result<pb::Member, Error> {
         self.admin()?;
         members::check_urls(&urls)?;
         let mut urls = urls;
@@ -317,7 +326,7 @@ impl Handle {
         // A new identity each time, so that one that was removed may be added again.
         let id = super::identity::member_id(&urls, &now_unix_nanos.to_string());
         let member = wire_pb::Member { id, name: String::new(), peer_urls: urls.clone(), learner };
-        membership::change(&self.core, wire_pb::change_membership_request::Change::Add(member)).await?;
+        membership::change_checked(&self.core, wire_pb::change_membership_request::Change::Add(member), strict).await?;
         Ok(pb::Member { id, peer_ur_ls: urls, is_learner: learner, ..Default::default() })
     }
 

@@ -75,10 +75,15 @@ impl Reachable {
 
 /// Makes a change through whoever leads, and waits until it is applied here, unless this member goes: nobody writes to it then.
 pub async fn change(core: &Core, change: Change) -> Result<(), Error> {
+    change_checked(core, change, core.options.strict_reconfig_check).await
+}
+
+/// [`change`], with or without the checks of `--strict-reconfig-check`.
+pub(super) async fn change_checked(core: &Core, change: Change, strict: bool) -> Result<(), Error> {
     let goes = change == Change::Remove(core.member_id);
     let request = wire_pb::ChangeMembershipRequest {
         change: Some(change.clone()),
-        strict: core.options.strict_reconfig_check,
+        strict,
         learners_max: u32::try_from(core.options.learners_max).unwrap_or(u32::MAX),
     };
     // Whoever asks for what is so already is refused, whoever leads.
