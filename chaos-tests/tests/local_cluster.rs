@@ -10,6 +10,8 @@ mod egress;
 mod images;
 #[path = "local_cluster/lifecycle.rs"]
 mod lifecycle;
+#[path = "local_cluster/membership.rs"]
+mod membership;
 #[path = "local_cluster/node_root.rs"]
 mod node_root;
 #[path = "local_cluster/registries.rs"]
@@ -21,12 +23,13 @@ use std::process::ExitCode;
 
 use kontiki_chaos_tests::suites::{self, Test};
 
-const SUITES: [(&str, &[(&str, Test)]); 8] = [
+const SUITES: [(&str, &[(&str, Test)]); 9] = [
     ("cluster_dns", cluster_dns::TESTS),
     ("configuration", configuration::TESTS),
     ("egress", egress::TESTS),
     ("images", images::TESTS),
     ("lifecycle", lifecycle::TESTS),
+    ("membership", membership::TESTS),
     ("node_root", node_root::TESTS),
     ("registries", registries::TESTS),
     ("workloads", workloads::TESTS),

@@ -64,8 +64,8 @@ enum Command {
     Snapshot(commands::snapshot::Arguments),
     /// Manage the container images on nodes
     Image(commands::image::Arguments),
-    /// Stop, kill, crash, pause or isolate a node of a local cluster, or undo that
-    Node(commands::node::FaultArguments),
+    /// Add, remove, stop, kill, pause or isolate a node of a local cluster
+    Node(commands::node::NodeArguments),
     /// Run a fault-injection scenario against a local cluster and check its guarantees
     #[command(subcommand)]
     Chaos(commands::chaos::Command),

@@ -1,7 +1,7 @@
-//! The specification of a local cluster. Node names, addresses and per-process settings are derived from the cluster's name
-//! and its numbers of servers and agents, without I/O.
+//! The specification of a local cluster. Node names, addresses and per-process settings are derived from it, without I/O.
 
 pub mod kubelet;
+mod nodes;
 mod request;
 mod settings;
 
@@ -173,6 +173,17 @@ pub enum NodeRoot {
     Private,
 }
 
+/// How the nodes of a cluster get their certificates and become members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Formation {
+    /// `kontiki up` signs their certificates and lists the members. For clusters created by 0.1.0 or from restored stores.
+    #[default]
+    Explicit,
+    /// As real machines do, with `--cluster-init` and `--join`.
+    Join,
+}
+
 /// A port of the host that is forwarded to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMapping {
@@ -220,10 +231,16 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub struct ClusterSpec {
     /// Name of the cluster; part of everything that it leaves on the host.
     pub name: String,
-    /// Number of servers.
+    /// Number of servers that it was created with.
     pub servers: u8,
-    /// Number of agents.
+    /// Number of agents that it was created with.
     pub agents: u8,
+    /// Its nodes, servers first, once one has been added or removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub members: Option<Vec<Node>>,
+    /// How its nodes become members.
+    #[serde(default)]
+    pub formation: Formation,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// Which addresses it has.
@@ -271,6 +288,8 @@ impl ClusterSpec {
             name: name.to_owned(),
             servers,
             agents,
+            members: None,
+            formation: Formation::Join,
             port,
             ip_family: IpFamily::default(),
             extras: BTreeMap::new(),
@@ -315,7 +334,7 @@ impl ClusterSpec {
         SocketAddr::new(address, self.port)
     }
 
-    /// Whether the cluster is one server and nothing else.
+    /// Whether the cluster was created as one server and nothing else.
     #[must_use]
     pub fn is_single_node(&self) -> bool {
         (self.servers, self.agents) == (1, 0)
@@ -360,54 +379,6 @@ impl ClusterSpec {
             mistakes.push("--port 0: must be 1 to 65535".to_owned());
         }
         if mistakes.is_empty() { Ok(()) } else { bail!(mistakes.join("; ")) }
-    }
-
-    /// All nodes, servers first.
-    #[must_use]
-    pub fn nodes(&self) -> Vec<Node> {
-        let [a, b, c] = LINK_PREFIX;
-        let servers = (1..=self.servers).map(|number| Node {
-            name: node_name(Role::Server, number),
-            role: Role::Server,
-            address: Ipv4Addr::new(a, b, c, 10 + number),
-        });
-        let agents = (1..=self.agents).map(|number| Node {
-            name: node_name(Role::Agent, number),
-            role: Role::Agent,
-            address: Ipv4Addr::new(a, b, c, 100 + number),
-        });
-        servers.chain(agents).collect()
-    }
-
-    /// What a node has beside its role.
-    #[must_use]
-    pub fn extras(&self, node: &str) -> Extras {
-        self.extras.get(node).cloned().unwrap_or_default()
-    }
-
-    /// The servers alone.
-    #[must_use]
-    pub fn server_nodes(&self) -> Vec<Node> {
-        self.nodes().into_iter().filter(|node| node.role == Role::Server).collect()
-    }
-
-    /// Node of that name.
-    #[must_use]
-    pub fn node(&self, name: &str) -> Option<Node> {
-        self.nodes().into_iter().find(|node| node.name == name)
-    }
-
-    /// `name=https://address:2380` of every member, as etcd's `--initial-cluster` has it.
-    #[must_use]
-    pub fn initial_cluster(&self) -> String {
-        let member = |node: Node| format!("{}=https://{}:{STORE_PEER_PORT}", node.name, node.address);
-        self.server_nodes().into_iter().map(member).collect::<Vec<_>>().join(",")
-    }
-
-    /// Addresses of every API server.
-    #[must_use]
-    pub fn api_servers(&self) -> Vec<String> {
-        self.server_nodes().iter().map(Node::api_server).collect()
     }
 
     /// Name of the context, cluster and user in a kubeconfig.

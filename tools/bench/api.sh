@@ -9,12 +9,12 @@ crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {
-  local pki=$work/state/bench/pki etc=$work/state/bench/nodes/server-1/etc began
+  local pki=$work/state/bench/pki serving=$work/state/bench/nodes/server-1/server/pki/apiserver.pem began
   members=1
   start etcd 0; ready etcd
   began=$(now)
   "$kube_apiserver" --etcd-servers="$(ends etcd)" --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port=$api_port \
-    --client-ca-file="$etc/ca.crt" --tls-cert-file="$etc/apiserver.crt" --tls-private-key-file="$etc/apiserver.key" \
+    --client-ca-file="$pki/ca.crt" --tls-cert-file="$serving" --tls-private-key-file="$serving" \
     --service-account-issuer=https://kubernetes.default.svc --service-account-key-file="$pki/service-account.pub" \
     --service-account-signing-key-file="$pki/service-account.key" --service-cluster-ip-range=10.96.0.0/16 \
     --authorization-mode=Node,RBAC --endpoint-reconciler-type=none >"$work/kube-apiserver.log" 2>&1 &

@@ -50,6 +50,8 @@ pub enum Fault {
     Pause(Part),
     /// Packets dropped for [`CUT`].
     CutOff(From, Direction),
+    /// A server is added, this one is removed and joins again with an empty disk, and the added one is removed.
+    Replace,
     /// Everything killed, namespaces and mounts gone; then `kontiki up`.
     Reboot,
     /// All servers' power fails at once, and their disks lose what was not synced.
@@ -118,6 +120,7 @@ impl fmt::Display for Fault {
                 };
                 write!(formatter, "cut off from {from} for {} s ({direction:?})", CUT.as_secs())
             }
+            Self::Replace => formatter.write_str("replaced: a server added, this one removed and added, the other removed"),
             Self::Reboot => formatter.write_str("everything killed, namespaces and mounts gone"),
             Self::PowerCut => formatter.write_str("power cut of all servers: disks lose what was not synced"),
             Self::StalledDisk => write!(formatter, "disk stalled for {} s", PAUSE.as_secs()),

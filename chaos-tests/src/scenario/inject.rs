@@ -37,6 +37,7 @@ pub fn inject(cluster: &Cluster, disks: &[(String, Disk)], step: &Step) -> Resul
             std::thread::sleep(CUT);
             mend(&records, &step.node)
         }
+        Fault::Replace => replace(cluster, &step.node),
         Fault::Reboot => reboot(&records),
         Fault::PowerCut => power_cut(&records, disks, step.seed),
         Fault::StalledDisk => {
@@ -132,6 +133,17 @@ fn flap(records: &Records, node: &str, from: From) -> Result<()> {
         left = left.saturating_sub(FLAP * 2);
     }
     Ok(())
+}
+
+fn replace(cluster: &Cluster, server: &str) -> Result<()> {
+    let add = || {
+        let output = cluster.run(&["node", "add", "--role", "server", "--name", &cluster.name])?;
+        Ok::<_, anyhow::Error>(output.split_whitespace().next().context("`node add` printed no name")?.to_owned())
+    };
+    let spare = add()?;
+    cluster.act("remove", server)?;
+    ensure!(add()? == server, "the new server does not have the free name {server}");
+    cluster.act("remove", &spare).map(drop)
 }
 
 /// The supervisor and every process of every node, at once; then what the kernel would have forgotten.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::faults::{
     Direction::{Both, Flapping, Inbound, Outbound},
-    Fault::{self, CutOff, FullDisk, Kill, KillAll, Pause, PowerCut, Reboot, StalledDisk},
+    Fault::{self, CutOff, FullDisk, Kill, KillAll, Pause, PowerCut, Reboot, Replace, StalledDisk},
     From,
     Part::{Agent, Node, Server, Supervisor},
     Where::{self, AServer, Agents, AnAgent, Cluster, Servers},
@@ -41,6 +41,7 @@ pub const SHORT: Scenario = Scenario {
         (Pause(Server), AServer),
         (CutOff(From::All, Both), AServer),
         (CutOff(From::Servers, Both), AnAgent),
+        (Replace, AServer),
         (KillAll(Server), Cluster),
         (Kill(Supervisor), Cluster),
         (Reboot, Cluster),
@@ -60,7 +61,7 @@ pub const SHORT_POWER: Scenario = Scenario {
 };
 
 /// In `make chaos`.
-pub const LONG: [Scenario; 9] = [
+pub const LONG: [Scenario; 10] = [
     Scenario {
         name: "kills",
         faults: &[(Kill(Server), Servers), (Kill(Agent), Servers), (Kill(Agent), Agents)],
@@ -95,6 +96,7 @@ pub const LONG: [Scenario; 9] = [
         silence_max: Duration::from_secs(15),
         ..BASE
     },
+    Scenario { name: "members", faults: &[(Replace, Servers)], rounds: 2, ..BASE },
     Scenario { name: "forwarder", faults: &[(Kill(Supervisor), Cluster)], rounds: 5, ..BASE },
     Scenario { name: "reboot", faults: &[(Reboot, Cluster)], rounds: 3, silence_max: Duration::from_secs(45), ..BASE },
     Scenario {

@@ -50,11 +50,11 @@ fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()
     // The Nodes of a stopped cluster are still Ready in its store.
     host.kontiki(&UP)?;
     host.kontiki(&["down", "--keep-data"])?;
-    let key = host.state().join("nodes/agent-1/etc/kubelet.key");
-    std::fs::write(&key, "damaged")?;
+    let state = host.state().join("nodes/agent-1/agent/node.json");
+    std::fs::write(&state, "damaged")?;
     let error = failure(host.kontiki(&UP))?;
-    ensure!(error.contains("the agent of node agent-1 keeps exiting") && error.contains("kubelet."), "{error}");
-    std::fs::remove_file(&key)?;
+    ensure!(error.contains("the agent of node agent-1 keeps exiting") && error.contains("node.json"), "{error}");
+    std::fs::remove_file(&state)?;
     host.kontiki(&UP).context("after the repair")?;
 
     host.kontiki(&["down", "--keep-data"])?;

@@ -46,12 +46,10 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let Command::Import { file, name, data_dir, tag } = arguments.command;
     let is_stdin = file == Path::new("-");
     ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
-    let directories = match data_dir {
-        Some(directory) => vec![image_directory(&directory)],
-        None => {
-            let paths = Paths::new(&name)?;
-            images::stores(&paths, &provision::read_spec(&paths)?)
-        }
+    let cluster = data_dir.is_none().then(|| Paths::new(&name)).transpose()?;
+    let directories = match &cluster {
+        Some(paths) => images::stores(paths, &provision::read_spec(paths)?),
+        None => data_dir.iter().map(|directory| image_directory(directory)).collect(),
     };
     let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
     let stores: Vec<_> = directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
@@ -62,6 +60,9 @@ pub fn run(arguments: Arguments) -> Result<()> {
     meter.clear();
     let imported = imported
         .with_context(|| if is_stdin { "import standard input".to_owned() } else { format!("import {}", file.display()) })?;
+    if let Some(paths) = &cluster {
+        images::note_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
+    }
     for directory in &directories {
         for image in &imported.images {
             let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags[..] };

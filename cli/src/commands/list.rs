@@ -4,6 +4,7 @@ use anyhow::Result;
 use kontiki_deploy::{
     local::list::{self, Entry},
     output,
+    spec::Role,
 };
 
 /// Prints a table of the clusters.
@@ -25,7 +26,9 @@ pub fn run() -> Result<()> {
                 };
                 output::line(format_args!(
                     "{name:width$}   {state:8}   {:<7}   {:<6}   {}",
-                    spec.servers, spec.agents, spec.port
+                    spec.count(Role::Server),
+                    spec.count(Role::Agent),
+                    spec.port
                 ))?;
             }
             Err(error) => output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?,

@@ -1,4 +1,4 @@
-//! `kontiki node`, which injects faults into single nodes of a local cluster, and the internal `node-launch` and `node-init`.
+//! `kontiki node`, which adds, removes and injects faults into nodes of a local cluster, and the internal `node-launch` and `node-init`.
 
 use std::process::ExitCode;
 
@@ -6,10 +6,12 @@ use anyhow::Result;
 use kontiki_deploy::{
     local::{
         faults::{self, Action},
-        node_init, preflight,
+        membership, node_init, preflight,
     },
     output,
+    spec::Role,
 };
+use kontiki_node::cluster::operator::local::LocalOperator;
 
 use crate::config_file;
 
@@ -54,50 +56,79 @@ pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
 
 /// Flags of `kontiki node`.
 #[derive(clap::Args)]
-pub struct FaultArguments {
-    /// Action to apply to the node
-    action: NodeAction,
+pub struct NodeArguments {
+    /// Name of the cluster
+    #[arg(long, global = true, default_value = "kontiki", env = "KONTIKI_NAME")]
+    name: String,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(clap::Args)]
+struct Target {
     /// Name of the node
     node: String,
-    /// Name of the cluster
-    #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
-    name: String,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-enum NodeAction {
-    /// Shut the node down gracefully; it stays down
-    Stop,
-    /// Start a stopped node
-    Start,
-    /// Kill every process, as in a power cut; the node restarts immediately
-    Kill,
-    /// Kill Kontiki's own processes with SIGKILL; containers keep running
-    Crash,
-    /// Pause every process, including containers
-    Pause,
-    /// Resume a paused node
-    Resume,
-    /// Drop all packets to and from the node
-    Isolate,
-    /// Reconnect an isolated node
-    Rejoin,
+enum NewRole {
+    /// A control-plane node
+    Server,
+    /// A worker node
+    Agent,
 }
 
-/// Applies the action to the node.
-pub fn run(arguments: &FaultArguments) -> Result<()> {
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Add a node and wait until it is Ready
+    Add {
+        /// What the node runs
+        #[arg(long, default_value = "agent")]
+        role: NewRole,
+    },
+    /// Shut a node down and delete it, with its local volumes; refuses to break the quorum
+    Remove(Target),
+    /// Shut the node down gracefully; it stays down
+    Stop(Target),
+    /// Start a stopped node
+    Start(Target),
+    /// Kill every process, as in a power cut; the node restarts immediately
+    Kill(Target),
+    /// Kill Kontiki's own processes with SIGKILL; containers keep running
+    Crash(Target),
+    /// Pause every process, including containers
+    Pause(Target),
+    /// Resume a paused node
+    Resume(Target),
+    /// Drop all packets to and from the node
+    Isolate(Target),
+    /// Reconnect an isolated node
+    Rejoin(Target),
+}
+
+/// Runs the subcommand.
+pub fn run(NodeArguments { name, command }: &NodeArguments) -> Result<()> {
     preflight::require_root()?;
-    let (action, done) = match arguments.action {
-        NodeAction::Stop => (Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
-        NodeAction::Start => (Action::Start, "is starting"),
-        NodeAction::Kill => (Action::Kill, "was killed and is restarting"),
-        NodeAction::Crash => (Action::Crash, "crashed and its Kontiki processes are restarting; its containers keep running"),
-        NodeAction::Pause => (Action::Pause, "is paused until `kontiki node resume`"),
-        NodeAction::Resume => (Action::Resume, "is running again"),
-        NodeAction::Isolate => (Action::Isolate, "is isolated until `kontiki node rejoin`"),
-        NodeAction::Rejoin => (Action::Rejoin, "is connected again"),
+    let (Target { node }, action, done) = match command {
+        Command::Add { role } => {
+            let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };
+            return output::line(format_args!("{} is Ready", membership::add(name, role, &LocalOperator)?.name));
+        }
+        Command::Remove(Target { node }) => {
+            membership::remove(name, node, &LocalOperator)?;
+            return output::line(format_args!("{node} was removed"));
+        }
+        Command::Stop(target) => (target, Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
+        Command::Start(target) => (target, Action::Start, "is starting"),
+        Command::Kill(target) => (target, Action::Kill, "was killed and is restarting"),
+        Command::Crash(target) => {
+            (target, Action::Crash, "crashed and its Kontiki processes are restarting; its containers keep running")
+        }
+        Command::Pause(target) => (target, Action::Pause, "is paused until `kontiki node resume`"),
+        Command::Resume(target) => (target, Action::Resume, "is running again"),
+        Command::Isolate(target) => (target, Action::Isolate, "is isolated until `kontiki node rejoin`"),
+        Command::Rejoin(target) => (target, Action::Rejoin, "is connected again"),
     };
-    faults::act(&arguments.name, &arguments.node, action)?;
-    output::line(format_args!("{} {done}", arguments.node))?;
-    Ok(())
+    faults::act(name, node, action)?;
+    output::line(format_args!("{node} {done}"))
 }

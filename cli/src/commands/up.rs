@@ -21,6 +21,7 @@ use kontiki_deploy::{
     output,
     spec::{ClusterSpec, IpFamily, Request},
 };
+use kontiki_node::cluster::operator::local::LocalOperator;
 
 /// Flags. For an existing cluster, a flag that is not given has the value that the cluster was created with.
 #[derive(clap::Args)]
@@ -75,7 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
-    up::run(&spec, Some(&registries))?;
+    up::run(&spec, Some(&registries), &LocalOperator)?;
     print_allocated_ports(&spec)
 }
 

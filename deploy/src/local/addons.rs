@@ -33,7 +33,7 @@ pub(super) fn needs_administrator(label: &str) -> bool {
 }
 
 /// Adds the labels that kubelets cannot register with. A value that the user has changed since is kept.
-fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let (client, spec) = (services::client(paths, spec)?, spec.clone());
     let labelled = link::inside(&paths.link(), async move |_| {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {

@@ -18,7 +18,7 @@ use nix::libc::{SIGKILL, SIGTERM};
 use super::paths::Paths;
 use crate::{
     files::{PUBLIC, remove_if_exists, write_atomically},
-    spec::ClusterSpec,
+    spec::{ClusterSpec, Node},
 };
 
 /// First and longest delay before a restart. The longest also bounds how late `up` learns of a crash loop.
@@ -75,8 +75,8 @@ pub(super) fn clear(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 }
 
 /// Fails with the first report.
-pub(super) fn check(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
-    match spec.nodes().iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
+pub(super) fn check(paths: &Paths, nodes: &[Node]) -> Result<()> {
+    match nodes.iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
         Some(report) => bail!(report),
         None => Ok(()),
     }

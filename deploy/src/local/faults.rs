@@ -52,10 +52,7 @@ pub enum Action {
 pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
-    let Some(node) = spec.node(node) else {
-        let names: Vec<_> = spec.nodes().into_iter().map(|node| node.name).collect();
-        bail!("cluster {cluster} has no node {node}; it has {}", names.join(", "));
-    };
+    let node = spec.find_node(node)?;
     name_conflict::check(&paths)?;
     match action {
         Action::Stop => stop(&paths, &node),

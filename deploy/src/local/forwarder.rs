@@ -7,13 +7,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr},
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream::FuturesUnordered};
+use kontiki_client::Client;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     sync::{mpsc, watch},
@@ -24,15 +24,17 @@ use tokio_util::sync::CancellationToken;
 use super::{link, paths::Paths};
 use crate::{
     local::forwarder::{
+        backends::{Backends, CurrentBackends},
         datagrams::UdpListener,
         handover::Handover,
         load_balancer::Range,
         probe::Probe,
         services::{ForwardedPort, ForwardedPorts, Protocol},
     },
-    spec::{API_PORT, ClusterSpec, Node, Role},
+    spec::{API_PORT, ClusterSpec},
 };
 
+mod backends;
 mod datagrams;
 mod handover;
 pub(super) mod load_balancer;
@@ -107,7 +109,8 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
     let address = SocketAddr::from((spec.settings.api_address, spec.port));
     let api = listen_at(address).with_context(|| format!("listen on {address}: choose another port with --port"))?;
     let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
-    for node in spec.nodes() {
+    // Only these have port mappings. A node that is removed and added again has its old ones.
+    for node in spec.initial_nodes() {
         for port in spec.extras(&node.name).ports {
             let address = SocketAddr::from((port.listen, port.host));
             let target = SocketAddr::from((node.address, port.node));
@@ -123,24 +126,27 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
 }
 
 /// Starts forwarding.
-pub fn start(listeners: Listeners, paths: &Paths, spec: &ClusterSpec, cancel: &CancellationToken) -> Forwarder {
+pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<ClusterSpec>, cancel: &CancellationToken) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
     let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
     let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
-    let (path, spec, paths, stop) = (paths.link(), spec.clone(), paths.clone(), cancel.clone());
-    let (known, places) = (entrances.clone(), Arc::new(Backends::of(&paths, &spec)));
+    let (path, spec, paths, stop) = (paths.link(), specs.borrow().clone(), paths.clone(), cancel.clone());
+    let (known, (places_sender, places)) = (entrances.clone(), watch::channel(Arc::new(Backends::of(&paths, &spec))));
     let link = tokio::task::spawn_blocking(move || {
         let result = link::inside(&path, async move |_| {
-            let client = services::client(&paths, &spec)?;
+            let transport = services::transport(&paths, spec.api_servers())?;
+            let client = Client::new(transport.clone(), services::USER_AGENT);
+            let members = backends::follow(&paths, specs, places_sender, &transport);
+            let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
             let follow = services::watch_services(client, Range { api_port: spec.port }, entrances_sender, stop.clone());
             let follow = async {
                 follow.await;
                 anyhow::Ok(())
             };
-            let datagrams = datagrams::serve(mapped, doors, Arc::clone(&places), known.clone(), stop.clone());
-            let connections = connect_all(&paths, &spec, &places, receiver, known, stop.clone());
-            tokio::try_join!(connections, datagrams, follow).map(|_| ())
+            let datagrams = datagrams::serve(mapped, doors, places.clone(), known.clone(), stop.clone());
+            let connections = connect_all(&paths, &places, receiver, known, stop.clone());
+            tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
         });
         if let Err(error) = result {
             tracing::error!("forwarder: {error:#}");
@@ -243,43 +249,16 @@ async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Acce
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Ready(Vec<Ipv4Addr>);
 
-/// Where connections lead.
-struct Backends {
-    /// Addresses of all nodes. Agents first: they are there for work, and any node leads to any service.
-    nodes: Vec<Ipv4Addr>,
-    /// Sockets in which servers take connections over, by the servers' addresses.
-    handover: BTreeMap<Ipv4Addr, PathBuf>,
-}
-
-impl Backends {
-    fn of(paths: &Paths, spec: &ClusterSpec) -> Self {
-        let mut nodes = spec.nodes();
-        nodes.sort_by_key(|node| node.role == Role::Server);
-        let socket = |node: &Node| Some((node.address, paths.handover(&node.name)?));
-        let handover = spec.server_nodes().iter().filter_map(socket).collect();
-        Self { nodes: nodes.iter().map(|node| node.address).collect(), handover }
-    }
-
-    /// A port of all nodes; with each turn another node is the first.
-    fn at(&self, port: u16, turn: usize) -> Vec<SocketAddr> {
-        let mut all: Vec<_> = self.nodes.iter().map(|node| SocketAddr::from((*node, port))).collect();
-        all.rotate_left(turn % self.nodes.len().max(1));
-        all
-    }
-}
-
 async fn connect_all(
     paths: &Paths,
-    spec: &ClusterSpec,
-    places: &Arc<Backends>,
+    places: &CurrentBackends,
     mut receiver: mpsc::Receiver<Accepted>,
     entrances: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> Result<()> {
     let authority = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let (ready_sender, ready) = watch::channel(Ready::default());
-    let servers: Vec<Ipv4Addr> = spec.server_nodes().iter().map(|node| node.address).collect();
-    let probes = probe_all(Probe::new(&authority)?, servers, ready_sender, cancel.clone());
+    let probes = probe_all(Probe::new(&authority)?, places, ready_sender, cancel.clone());
     let connections = async {
         let mut turn = 0_usize;
         while let Some(accepted) = tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None } {
@@ -289,7 +268,7 @@ async fn connect_all(
                 Target::Api | Target::Node(_) => true,
             };
             let turn = if is_spread { turn } else { 0 };
-            tokio::spawn(forward(accepted, ready.clone(), Arc::clone(places), turn));
+            tokio::spawn(forward(accepted, ready.clone(), Arc::clone(&places.borrow()), turn));
         }
     };
     tokio::join!(probes, connections);
@@ -297,8 +276,9 @@ async fn connect_all(
 }
 
 /// Keeps asking every server, all at once, so that one that hangs delays no news of the others.
-async fn probe_all(probe: Probe, servers: Vec<Ipv4Addr>, ready: watch::Sender<Ready>, cancel: CancellationToken) {
+async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<Ready>, cancel: CancellationToken) {
     loop {
+        let servers = places.borrow().servers.clone();
         let answers = servers.iter().map(|server| probe.is_ready(SocketAddr::from((*server, API_PORT))));
         let answers = futures::future::join_all(answers).await;
         let now: Vec<_> = servers.iter().zip(answers).filter(|(_, is_ready)| *is_ready).map(|(server, _)| *server).collect();
@@ -418,17 +398,6 @@ mod tests {
         assert_eq!(connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);
         drop(open);
         assert!(connect_first(candidates.to_vec()).await.is_none());
-    }
-
-    #[test]
-    fn each_node_has_its_turn_to_be_the_first() {
-        let places = Backends { nodes: SERVERS.to_vec(), handover: BTreeMap::new() };
-        let order = |turn| places.at(30080, turn).iter().map(SocketAddr::ip).collect::<Vec<_>>();
-        let [first, second] = SERVERS.map(IpAddr::from);
-        assert_eq!(order(0), [first, second]);
-        assert_eq!(order(1), [second, first]);
-        assert_eq!(order(2), [first, second]);
-        assert!(Backends { nodes: vec![], ..places }.at(30080, 1).is_empty());
     }
 
     #[tokio::test(start_paused = true)]

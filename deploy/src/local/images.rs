@@ -1,17 +1,67 @@
 //! The image stores of a local cluster's nodes, which share one directory of layers.
 
-use std::path::PathBuf;
+use std::{collections::BTreeSet, fs, io::Write, path::PathBuf};
 
 use anyhow::{Context, Result};
 use kontiki_kubelet::images::ImageStore;
 
 use super::paths::Paths;
-use crate::spec::ClusterSpec;
+use crate::{
+    files::open_log,
+    spec::{ClusterSpec, Node},
+};
 
 /// The directory of each node's image store.
 #[must_use]
 pub fn stores(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
-    spec.nodes().iter().map(|node| paths.node(&node.name).join("agent/images")).collect()
+    spec.nodes().iter().map(|node| store(paths, node)).collect()
+}
+
+fn store(paths: &Paths, node: &Node) -> PathBuf {
+    paths.node(&node.name).join("agent/images")
+}
+
+/// Lists the IDs of the imported images, one in each line.
+fn imported_list(paths: &Paths) -> PathBuf {
+    paths.layers().join("imported")
+}
+
+/// Records imported images, which nodes that are added later receive too.
+pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
+    let (path, lines) = (imported_list(paths), ids.flat_map(|id| [id, "\n"]).collect::<String>());
+    // A cluster of 0.1.0 that has not been started since has no directory of layers.
+    if !paths.layers().exists() {
+        return Ok(());
+    }
+    open_log(&path)?.write_all(lines.as_bytes()).with_context(|| format!("write {}", path.display()))
+}
+
+/// Gives a new node the imported images that the nodes of `spec` still have. Pulled images are left out: they may be private.
+pub(super) fn copy_imported(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
+    let copy = || {
+        ImageStore::share_layers(&store(paths, node), &paths.layers())?;
+        let (target, list) =
+            (ImageStore::open(&store(paths, node))?, fs::read_to_string(imported_list(paths)).unwrap_or_default());
+        let mut missing: BTreeSet<&str> = list.lines().collect();
+        for source in stores(paths, spec) {
+            if missing.is_empty() {
+                break;
+            }
+            for image in ImageStore::open(&source)?.list() {
+                if missing.contains(image.id.as_str()) && target.adopt(&image)? {
+                    missing.remove(image.id.as_str());
+                }
+            }
+        }
+        anyhow::Ok(())
+    };
+    copy().with_context(|| format!("copy the imported images to {}", node.name))
+}
+
+/// Removes the images of a stopped node, which frees the layers that no other node uses.
+pub(super) fn release(paths: &Paths, node: &Node) -> Result<()> {
+    let release = |store: ImageStore| store.list().iter().try_for_each(|image| store.remove(&image.id));
+    ImageStore::open(&store(paths, node)).and_then(release).with_context(|| format!("remove the images of {}", node.name))
 }
 
 /// Makes every node keep new layers in [`Paths::layers`], which it creates. Idempotent, and safe while the nodes run.

@@ -8,6 +8,8 @@
 //! each node through [`launch`] (joins the node's [`cgroup`], creates its namespaces) and [`node_init`] (PID 1: mounts, address,
 //! processes). The [`forwarder`] proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
 //!
+//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later.
+//!
 //! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. [`upgrade`] replaces the
 //! processes of another build. [`status`] collects a cluster's state and [`diagnosis`] reports its problems. [`down`] finds and
 //! removes everything by the cluster's name.
@@ -23,16 +25,19 @@ pub mod faults;
 pub mod forwarder;
 mod grace_period;
 pub mod images;
+pub mod join;
 pub mod launch;
 pub mod link;
 pub mod list;
 pub mod lock;
+pub mod membership;
 mod name_conflict;
 pub mod node_init;
 mod node_root;
 pub mod paths;
 pub mod preflight;
 pub mod provision;
+mod readiness;
 pub mod status;
 pub mod supervisor;
 mod systemd;

@@ -28,7 +28,7 @@ use nix::{
 
 use super::{
     crash_loop::{self, Backoff},
-    egress, grace_period, link, node_root,
+    egress, grace_period, join, link, node_root,
     paths::Paths,
     provision,
 };
@@ -39,6 +39,10 @@ use crate::{
 
 /// How long processes may take to end when the node is stopped; pods have their own time before it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
+/// How often the init checks whether a process's token or certificate has arrived.
+const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
+/// Variables that would contradict a node's settings. `kontiki up` reads the first as its number of servers.
+const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
 /// The process that has the pods.
 const AGENT: &str = "agent";
 /// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
@@ -194,6 +198,10 @@ fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
 
 /// Starts a process, or tries again later: the end of this one would be that of every container.
 fn start(part: &mut NodeProcess, machine: &Machine, now: Instant) {
+    if !join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name) {
+        part.start_at = Some(now + CREDENTIALS_POLL);
+        return;
+    }
     part.started = now;
     part.log_start = crash_loop::log_end(&machine.paths.node_log(&machine.node.name, part.name));
     match spawn(part.name, machine) {
@@ -214,6 +222,9 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     let errors = log.try_clone().context("duplicate the log's file descriptor")?;
     let mut command = Command::new(PROGRAM);
     egress::configure_process(spec, name, &mut command);
+    for variable in HIDDEN_VARIABLES {
+        command.env_remove(variable);
+    }
     command
         .arg(name)
         .arg("--config")

@@ -131,6 +131,24 @@ impl Paths {
         self.node_etc(node).join("kubelet.yaml")
     }
 
+    /// Directory of a server's store.
+    #[must_use]
+    pub fn store(&self, node: &str) -> PathBuf {
+        self.node(node).join("store")
+    }
+
+    /// The token with which a node joins.
+    #[must_use]
+    pub fn token(&self, node: &str) -> PathBuf {
+        self.node_etc(node).join("token")
+    }
+
+    /// The admin kubeconfig that a server writes. Its address is reachable only in the link namespace.
+    #[must_use]
+    pub fn admin_kubeconfig(&self, server: &str) -> PathBuf {
+        self.node_etc(server).join("admin.kubeconfig")
+    }
+
     /// Folder of a node's kubelet.
     #[must_use]
     pub fn kubelet(&self, node: &str) -> PathBuf {

@@ -4,6 +4,7 @@
 //! Nodes outlive it: if it is killed, the next supervisor adopts the running nodes.
 
 use std::{
+    collections::BTreeMap,
     fs::{File, OpenOptions},
     io::{BufRead, BufReader, Read, Seek, Write},
     os::fd::AsFd,
@@ -19,6 +20,7 @@ use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     unistd::{dup2_stdout, setsid},
 };
+use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -32,7 +34,7 @@ use super::{
 };
 use crate::{
     files::{create_directory, open_log},
-    spec::Node,
+    spec::{ClusterSpec, Node},
 };
 
 /// How often a file or a process that another process changes is looked at.
@@ -137,14 +139,12 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let listeners = forwarder::listen(&spec)?;
     let (link, ip_family) = (paths.link(), spec.ip_family);
     tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
-    let forwarder = forwarder::start(listeners, &paths, &spec, &cancel);
+    let current = watch::Sender::new(spec.clone());
+    let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
     let egress = egress::start(&paths, &spec, &cancel).await?;
     announce()?;
-    let mut nodes = tokio::task::JoinSet::new();
-    for node in spec.nodes() {
-        nodes.spawn(run_node(paths.clone(), name.to_owned(), node, cancel.clone()));
-    }
-    while nodes.join_next().await.is_some() {}
+    run_nodes(&paths, &current, &cancel).await;
+    let spec = current.borrow().clone();
     forwarder.join().await;
     egress.await.context("stop the egress services")?;
     tokio::task::spawn_blocking(move || {
@@ -155,8 +155,27 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     .context("remove the link namespace")?
 }
 
-/// Starts a node again and again until `cancel`.
-async fn run_node(paths: Paths, cluster: String, node: Node, cancel: CancellationToken) {
+/// Runs the nodes of the spec until `cancel`, and publishes the changes that `kontiki node add|remove` makes to it.
+async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
+    let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+    loop {
+        tasks.retain(|_, task| !task.is_finished());
+        let nodes = current.borrow().nodes();
+        for node in nodes {
+            tasks.entry(node.name.clone()).or_insert_with(|| tokio::spawn(run_node(paths.clone(), node, cancel.clone())));
+        }
+        if cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await.is_none() {
+            break;
+        }
+        if let Ok(spec) = provision::read_spec(paths) {
+            current.send_if_modified(|before| std::mem::replace(before, spec) != *before);
+        }
+    }
+    futures::future::join_all(tasks.into_values()).await;
+}
+
+/// Starts a node again and again, until `cancel` or until it is removed from the spec.
+async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
     adopt_running_node(&paths, &node, &cancel).await;
     let mut backoff = Backoff::default();
     while !cancel.is_cancelled() {
@@ -165,8 +184,12 @@ async fn run_node(paths: Paths, cluster: String, node: Node, cancel: Cancellatio
             cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
             continue;
         }
+        // Checked after the marker of a stopped node, which is deleted after the node has left the spec.
+        if provision::read_spec(&paths).is_ok_and(|spec| spec.node(&node.name).is_none()) {
+            return;
+        }
         let started = Instant::now();
-        let ran = run_node_once(&paths, &cluster, &node, &cancel).await;
+        let ran = run_node_once(&paths, paths.name(), &node, &cancel).await;
         let delay = backoff.exited(started.elapsed(), ran.is_err());
         if let Err(error) = ran {
             tracing::error!(node = %node.name, "{error:#}");

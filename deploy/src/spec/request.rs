@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{API_PORT, ClusterSpec, Extras, IpFamily, Settings};
+use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Settings};
 
 /// The values that were given by flags or a configuration file.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +36,11 @@ impl Request {
                 }
             }
         }
+        // After `kontiki node add`, both the original and the current numbers describe the cluster.
+        let other = |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
         ClusterSpec {
-            servers: self.servers.unwrap_or(base.servers),
-            agents: self.agents.unwrap_or(base.agents),
+            servers: other(self.servers, Role::Server).unwrap_or(base.servers),
+            agents: other(self.agents, Role::Agent).unwrap_or(base.agents),
             port: self.port.unwrap_or(base.port),
             ip_family: self.ip_family.unwrap_or(base.ip_family),
             offline: self.offline.unwrap_or(base.offline),

@@ -229,6 +229,17 @@ impl ImageStore {
         Ok(record)
     }
 
+    /// Adds an image of another store that shares this one's layers. Returns false if its layers are gone.
+    pub fn adopt(&self, image: &ImageRecord) -> io::Result<bool> {
+        let layers: Vec<String> = with_origins(image.layers.iter()).into_iter().collect();
+        let _lease = self.pool()?.lease(&layers)?;
+        let _alone = self.alone()?;
+        if !image.layers.iter().all(|layer| self.layer(layer).is_dir()) {
+            return Ok(false);
+        }
+        self.insert(image.clone()).map(|_| true)
+    }
+
     /// Removes an image, and the layers that no other image, pull or import uses.
     pub fn remove(&self, image: &str) -> io::Result<()> {
         let alone = self.alone()?;

@@ -61,6 +61,23 @@ pub struct Arguments {
     /// the new key here on every server, and keep the old one here until its tokens have expired
     #[arg(long, value_delimiter = ',', env = "KONTIKI_SERVICE_ACCOUNT_KEY_FILE")]
     pub(super) service_account_key_file: Vec<PathBuf>,
+    /// Private key that signs ServiceAccount tokens, instead of the one that the cluster manages
+    #[arg(long, required_unless_present_any = MANAGED, env = "KONTIKI_SERVICE_ACCOUNT_SIGNING_KEY_FILE")]
+    pub(super) service_account_signing_key_file: Option<PathBuf>,
+    /// Encryption at rest: path to an EncryptionConfiguration (apiserver.config.k8s.io/v1), instead of the key that the cluster manages
+    #[arg(long, env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG")]
+    pub(super) encryption_provider_config: Option<PathBuf>,
+    /// Reload the EncryptionConfiguration when it changes
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        requires = "encryption_provider_config",
+        env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG_AUTOMATIC_RELOAD"
+    )]
+    pub(super) encryption_provider_config_automatic_reload: bool,
     /// Common names of trusted front proxies, comma-separated; empty allows any
     #[arg(long, default_value = "front-proxy-client", env = "KONTIKI_REQUESTHEADER_ALLOWED_NAMES")]
     pub(super) requestheader_allowed_names: String,
@@ -141,6 +158,12 @@ pub struct Arguments {
     pub(super) explicit: ExplicitFlags,
 }
 
+impl Arguments {
+    pub(super) fn encryption(&self) -> Option<(PathBuf, bool)> {
+        self.encryption_provider_config.clone().map(|path| (path, self.encryption_provider_config_automatic_reload))
+    }
+}
+
 fn only_true(text: &str) -> Result<bool, &'static str> {
     if text == "true" { Ok(true) } else { Err("omit the setting to turn it off") }
 }
@@ -151,6 +174,9 @@ pub struct ClusterFlags {
     /// Additional host names and IP addresses for the API's certificate, comma-separated
     #[arg(long, value_delimiter = ',', value_parser = tls_san, env = "KONTIKI_TLS_SAN")]
     pub(super) tls_san: Vec<String>,
+    /// Directory of the store, for example on a disk of its own [default: DATA_DIR/server/store]
+    #[arg(long, value_name = "DIRECTORY", env = "KONTIKI_STORE_DIR")]
+    pub(super) store_dir: Option<PathBuf>,
     /// Where to write the admin kubeconfig, with mode 0600
     #[arg(long, value_name = "FILE", default_value = ADMIN_KUBECONFIG, env = "KONTIKI_WRITE_KUBECONFIG")]
     pub(super) write_kubeconfig: PathBuf,
@@ -216,9 +242,6 @@ pub struct ExplicitFlags {
     /// Private key for --tls-cert-file
     #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_TLS_PRIVATE_KEY_FILE")]
     pub(super) tls_private_key_file: Option<PathBuf>,
-    /// Private key that signs ServiceAccount tokens
-    #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_SERVICE_ACCOUNT_SIGNING_KEY_FILE")]
-    pub(super) service_account_signing_key_file: Option<PathBuf>,
     /// Client certificate for requests to kubelets
     #[arg(long, required_unless_present_any = MANAGED, conflicts_with_all = MANAGED, env = "KONTIKI_KUBELET_CLIENT_CERTIFICATE_FILE")]
     pub(super) kubelet_client_certificate_file: Option<PathBuf>,
@@ -243,18 +266,4 @@ pub struct ExplicitFlags {
     /// Private key for --cluster-signing-cert-file
     #[arg(long, conflicts_with_all = MANAGED, requires = "cluster_signing_cert_file", env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE")]
     pub(super) cluster_signing_key_file: Option<PathBuf>,
-    /// Encryption at rest: path to an EncryptionConfiguration (apiserver.config.k8s.io/v1)
-    #[arg(long, conflicts_with_all = MANAGED, env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG")]
-    pub(super) encryption_provider_config: Option<PathBuf>,
-    /// Reload the EncryptionConfiguration when it changes
-    #[arg(
-        long, conflicts_with_all = MANAGED,
-        num_args = 0..=1,
-        default_value_t = false,
-        default_missing_value = "true",
-        action = clap::ArgAction::Set,
-        requires = "encryption_provider_config",
-        env = "KONTIKI_ENCRYPTION_PROVIDER_CONFIG_AUTOMATIC_RELOAD"
-    )]
-    pub(super) encryption_provider_config_automatic_reload: bool,
 }

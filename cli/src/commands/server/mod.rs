@@ -58,6 +58,9 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
     let data_dir = arguments.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     Ok(cluster::server::Options {
         data_dir: std::path::absolute(data_dir).context("--data-dir")?,
+        store_dir: cluster.store_dir.as_ref().map(std::path::absolute).transpose().context("--store-dir")?,
+        encryption: arguments.encryption(),
+        service_account_key: arguments.service_account_signing_key_file.clone(),
         name: arguments.name.clone(),
         addresses,
         join,

@@ -165,15 +165,12 @@ pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
         client_ca: path(&flags.client_ca_file),
         kubelet_ca: path(&flags.client_ca_file),
         serving: (path(&flags.tls_cert_file), path(&flags.tls_private_key_file)),
-        service_account_key: path(&flags.service_account_signing_key_file),
+        service_account_key: path(&arguments.service_account_signing_key_file),
         kubelet_client: (path(&flags.kubelet_client_certificate_file), path(&flags.kubelet_client_key_file)),
         proxy_client: pair(&flags.proxy_client_cert_file, &flags.proxy_client_key_file),
         front_proxy_ca: flags.requestheader_client_ca_file.clone(),
         signing_ca: pair(&flags.cluster_signing_cert_file, &flags.cluster_signing_key_file),
-        encryption: flags
-            .encryption_provider_config
-            .clone()
-            .map(|path| (path, flags.encryption_provider_config_automatic_reload)),
+        encryption: arguments.encryption(),
     };
     let store = store.with_client_tls(tls.clone()).with_peer_tls(tls);
     Ok(Identity { name, address, settings: cluster_settings(arguments), credentials, store })

@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Backends, services::ForwardedPorts};
+use super::{backends::CurrentBackends, services::ForwardedPorts};
 
 /// Longest datagram.
 const DATAGRAM_MAX: usize = 65_535;
@@ -68,15 +68,15 @@ impl UdpListener {
 pub(super) async fn serve(
     mapped: Vec<UdpListener>,
     mut doors: mpsc::Receiver<UdpListener>,
-    places: Arc<Backends>,
+    places: CurrentBackends,
     entrances: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     for door in mapped {
-        tokio::spawn(forward(door, Arc::clone(&places), entrances.clone()));
+        tokio::spawn(forward(door, places.clone(), entrances.clone()));
     }
     while let Some(door) = tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None } {
-        tokio::spawn(forward(door, Arc::clone(&places), entrances.clone()));
+        tokio::spawn(forward(door, places.clone(), entrances.clone()));
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
 }
 
 /// Gives each client of a door a talk of its own.
-async fn forward(door: UdpListener, places: Arc<Backends>, entrances: watch::Receiver<ForwardedPorts>) {
+async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::Receiver<ForwardedPorts>) {
     let UdpListener { socket, node_port, node, stop } = door;
     let near = match UdpSocket::from_std(socket) {
         Ok(near) => Arc::new(near),
@@ -117,7 +117,7 @@ async fn forward(door: UdpListener, places: Arc<Backends>, entrances: watch::Rec
             evict_clients(&mut clients, CLIENTS_MAX);
             let turn = if entrances.borrow().spread.contains(&node_port) { usize::from(client.port()) } else { 0 };
             let (sender, said) = mpsc::channel(PENDING_MAX);
-            let nodes = node.map_or_else(|| responsive_first(places.at(node_port, turn), &silent), |node| vec![node]);
+            let nodes = node.map_or_else(|| responsive_first(places.borrow().at(node_port, turn), &silent), |node| vec![node]);
             tokio::spawn(session(Arc::clone(&near), client, said, (nodes, Arc::clone(&silent)), FAILOVER_TIMEOUT));
             clients.insert(client, Client { said: sender, at: Instant::now() });
         }
@@ -188,7 +188,7 @@ async fn reach(node: SocketAddr) -> io::Result<UdpSocket> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use super::{super::backends::Backends, *};
 
     const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -207,9 +207,9 @@ mod tests {
         let (node, clients, stop) = (bound().await, [bound().await, bound().await], CancellationToken::new());
         let door = UdpListener::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
         let address = door.socket.local_addr().unwrap();
-        let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], handover: BTreeMap::new() };
+        let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], ..Backends::default() };
         let (_entrances, known) = watch::channel(ForwardedPorts::default());
-        let leading = tokio::spawn(forward(door, Arc::new(places), known));
+        let leading = tokio::spawn(forward(door, watch::channel(Arc::new(places)).1, known));
         for (client, name) in clients.iter().zip(["a", "b"]) {
             client.send_to(name.as_bytes(), address).await.unwrap();
         }

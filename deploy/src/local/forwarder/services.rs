@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::SERVICES;
 use kontiki_client::{
     Client, Error, Patch,
-    https::{self, HttpsConfig},
+    https::{self, HttpsConfig, HttpsTransport},
     reflector::{ObjectKey, Reflector, ReflectorOptions},
 };
 use serde::Deserialize;
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::load_balancer::Range;
 use crate::{local::paths::Paths, pki::Pair, spec::ClusterSpec};
 
+pub(super) const USER_AGENT: &str = "kontiki-up";
 /// How long after an address could not be written it is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
 
@@ -139,11 +140,15 @@ pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
 
 /// The same, of some of the servers.
 pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
+    Ok(Client::new(transport(paths, servers)?, USER_AGENT))
+}
+
+pub(super) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
     let administrator = Pair::read(&paths.pki(), "admin")?;
     let authority_pem = std::fs::read_to_string(paths.pki().join("ca.crt")).context("read the cluster's CA certificate")?;
     let identity = Some(https::identity(&administrator.certificate, &administrator.key)?);
     let config = HttpsConfig { servers, authority_pem, identity, token_file: None };
-    Client::https(config, "kontiki-up").context("create an API client")
+    HttpsTransport::new(config).map(Arc::new).context("create an API client")
 }
 
 /// Watches the Services until `cancel`.

@@ -13,7 +13,7 @@ use kontiki_kubelet::configuration::Configuration;
 use super::{RegistrySources, read_spec, registries};
 use crate::{
     local::{faults, paths::Paths, supervisor},
-    spec::{ClusterSpec, Request},
+    spec::{ClusterSpec, Formation, Node, Request},
 };
 
 /// The validated spec of the cluster, with a host port for every port mapping. Writes nothing.
@@ -29,7 +29,14 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
                 registries::check_kept(paths, &node.name, sources)?;
             }
         }
-        None => allocate_host_ports(&mut spec)?,
+        None => {
+            allocate_host_ports(&mut spec)?;
+            // `kontiki snapshot restore` has made the servers members already.
+            let has_store = |node: &Node| fs::read_dir(paths.store(&node.name)).is_ok_and(|mut entries| entries.next().is_some());
+            if spec.server_nodes().iter().any(has_store) {
+                spec.formation = Formation::Explicit;
+            }
+        }
     }
     Ok(spec)
 }

@@ -117,6 +117,18 @@ pub(super) fn provision(paths: &Paths, node: &str, sources: Option<&RegistrySour
     write_atomically(&kind_file, &kind, SECRET)
 }
 
+/// Gives a new node the settings of another: the files above, and the directories of the TLS files that they reference.
+pub(super) fn copy(from_etc: &Path, to_etc: &Path) -> Result<()> {
+    let tls = [FROM_KIND, FROM_FLAG].map(|prefix| from_etc.join(format!("{prefix}.tls")));
+    let tls_files = tls.iter().flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten());
+    for path in files(from_etc).into_iter().chain(tls_files.map(|entry| entry.path())) {
+        if let Some(contents) = read_optional(&path)? {
+            write(&to_etc.join(path.strip_prefix(from_etc)?), &contents)?;
+        }
+    }
+    Ok(())
+}
+
 /// Writes a file that the agent reads. It may hold passwords or a key.
 fn write(path: &Path, contents: &[u8]) -> Result<()> {
     write_atomically(path, contents, SECRET)

@@ -2,6 +2,7 @@
 
 mod connection;
 pub mod health;
+pub mod local;
 mod users;
 
 use std::time::Duration;

@@ -83,7 +83,7 @@ impl Routes {
             tracing::info!(name = %request.name, id = format!("{:x}", old.id), "removed the member that a joining server replaces");
         }
         let now = Timestamp::now().as_nanosecond().unsigned_abs();
-        let member = store.member_add(vec![format!("https://{}", request.peer)], true, now).await.map_err(failed)?;
+        let member = store.learner_add(vec![format!("https://{}", request.peer)], now).await.map_err(failed)?;
         Ok(MemberAdded { cluster_id: store.header(0).cluster_id, member_id: member.id })
     }
 

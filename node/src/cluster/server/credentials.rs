@@ -43,12 +43,12 @@ impl Enrolled {
             client_ca: pki.join(CLIENT_CAS),
             kubelet_ca: pki.join("node-ca.crt"),
             serving: certificates::paths(&pki, API_SERVER),
-            service_account_key: pki.join(keys::SERVICE_ACCOUNT_KEY),
+            service_account_key: self.options.service_account_key.clone().unwrap_or_else(|| pki.join(keys::SERVICE_ACCOUNT_KEY)),
             kubelet_client: certificates::paths(&pki, KUBELET_CLIENT),
             proxy_client: Some(certificates::paths(&pki, FRONT_PROXY_CLIENT)),
             front_proxy_ca: Some(pki.join("front-proxy-ca.crt")),
             signing_ca: Some((pki.join("ca.crt"), pki.join("ca.key"))),
-            encryption: Some((pki.join(keys::ENCRYPTION), true)),
+            encryption: Some(self.options.encryption.clone().unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true))),
         }
     }
 

@@ -35,14 +35,21 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     let lock = machine::lock_directory(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
         (Some(state), _) => restart(&options, state)?,
-        (None, _) if options.store_directory().exists() => {
-            bail!("{} holds a store but no node.json; restore that file, or delete the directory", directory.display())
-        }
+        // An empty directory may be the mount point of a new disk.
+        (None, _) if std::fs::read_dir(options.store_directory()).is_ok_and(has_data) => bail!(
+            "{} holds a store, but {} has no node.json; restore that file, or delete both directories",
+            options.store_directory().display(),
+            directory.display()
+        ),
         (None, None) => create(&options)?,
         (None, Some(cluster)) => join(&options, cluster).await?,
     };
     create_directory(&directory.join("manifests"))?;
     finish(options, state, lock)
+}
+
+fn has_data(entries: std::fs::ReadDir) -> bool {
+    entries.flatten().any(|entry| entry.file_name() != "lost+found")
 }
 
 /// Applies the changeable settings, saves the state and signs the certificates.

@@ -28,7 +28,8 @@ use crate::{
 const CONTACT_DEADLINE: Duration = Duration::from_secs(20);
 /// How long the other servers may take to report their epoch.
 const EPOCH_DEADLINE: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn removed_message(server: &Enrolled, cause: &str) -> String {
@@ -137,7 +138,7 @@ async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
             logged = error.to_string();
             tracing::info!("retrying: {logged}");
         }
-        sleep_with_jitter(POLL_INTERVAL * 2).await;
+        sleep_with_jitter(RETRY_INTERVAL).await;
     }
 }
 

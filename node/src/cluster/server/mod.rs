@@ -49,6 +49,12 @@ pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 pub struct Options {
     /// The server keeps its state in `server/` below this directory, and its agent in `agent/`.
     pub data_dir: PathBuf,
+    /// Directory of the store; `server/store` by default.
+    pub store_dir: Option<PathBuf>,
+    /// The operator's own EncryptionConfiguration instead of the cluster's, and whether it is reloaded when it changes.
+    pub encryption: Option<(PathBuf, bool)>,
+    /// The operator's own key for signing ServiceAccount tokens, instead of the cluster's.
+    pub service_account_key: Option<PathBuf>,
     /// The server's name; the host name by default.
     pub name: Option<String>,
     /// The server's address, optionally followed by its node's IPv6 address; detected if empty.
@@ -87,7 +93,7 @@ impl Options {
     }
 
     fn store_directory(&self) -> PathBuf {
-        self.directory().join("store")
+        self.store_dir.clone().unwrap_or_else(|| self.directory().join("store"))
     }
 }
 

@@ -11,13 +11,17 @@ use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
 use crate::cluster::server::Running;
 
 const INTERVAL: Duration = Duration::from_millis(200);
+/// The interval during a learner's first seconds, in which it usually catches up.
+const FAST_INTERVAL: Duration = Duration::from_millis(20);
+const FAST_PERIOD: Duration = Duration::from_secs(5);
 /// How long a learner may take to start. That includes receiving a snapshot of the whole store.
 const START_DEADLINE: Duration = Duration::from_mins(30);
 
 pub async fn run(running: Arc<Running>) {
     let mut first_seen: HashMap<u64, Instant> = HashMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        let has_new = first_seen.values().any(|seen| seen.elapsed() < FAST_PERIOD);
+        tokio::time::sleep(if has_new { FAST_INTERVAL } else { INTERVAL }).await;
         let mut learners = running.store.members();
         learners.retain(|member| member.is_learner && running.is_leader());
         first_seen.retain(|id, _| learners.iter().any(|learner| learner.id == *id));

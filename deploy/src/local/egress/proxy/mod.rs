@@ -29,8 +29,8 @@ use super::{
     link_sockets::{LinkSockets, accept, tune},
 };
 use crate::{
-    local::paths::Paths,
-    spec::{ClusterSpec, EGRESS_PORT, LINK_ADDRESS, Node},
+    local::{paths::Paths, provision},
+    spec::{ClusterSpec, EGRESS_PORT, LINK_ADDRESS},
 };
 
 /// How long a connection may wait for its next request.
@@ -41,7 +41,6 @@ const FORBIDDEN: &str = "the proxy serves only the nodes' own processes, not pod
 
 struct Proxy {
     paths: Paths,
-    nodes: Vec<Node>,
     forwarder: Forwarder,
 }
 
@@ -57,7 +56,7 @@ pub async fn start(
     let address = SocketAddr::from((LINK_ADDRESS, EGRESS_PORT));
     let listener = sockets.listen(address).await.with_context(|| format!("listen on {address} on the link"))?;
     let forwarder = Forwarder { environment, networks: Networks::of(spec)? };
-    let proxy = Arc::new(Proxy { paths: paths.clone(), nodes: spec.nodes(), forwarder });
+    let proxy = Arc::new(Proxy { paths: paths.clone(), forwarder });
     let permits = Arc::new(Semaphore::new(limits.proxy_connections));
     services.spawn(async move {
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
@@ -77,7 +76,7 @@ impl Proxy {
     async fn serve(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, permit: Arc<OwnedSemaphorePermit>) -> Result<()> {
         tune(&stream)?;
         let (proxy, local) = (Arc::clone(&self), stream.local_addr()?);
-        let check = move || client::check(&proxy.paths, &proxy.nodes, peer, local);
+        let check = move || client::check(&proxy.paths, &provision::read_spec(&proxy.paths)?.nodes(), peer, local);
         let checked = tokio::task::spawn_blocking(check).await?;
         let (mut builder, stream) = (http1::Builder::new(), TokioIo::new(stream));
         builder.timer(TokioTimer::new());

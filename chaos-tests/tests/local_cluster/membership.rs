@@ -1,0 +1,113 @@
+//! `kontiki node add|remove`, and the clusters that cannot change their nodes.
+
+use std::{process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::{binary, eventually, text},
+    host::{Host, TINY},
+};
+use serde_json::json;
+
+pub const TESTS: &[(&str, crate::Test)] = &[
+    ("every_node_is_replaced_and_the_data_stays", every_node_is_replaced_and_the_data_stays),
+    ("a_cluster_is_restored_from_its_keys_and_a_snapshot", a_cluster_is_restored_from_its_keys_and_a_snapshot),
+];
+
+const DEADLINE: Duration = Duration::from_secs(120);
+
+fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
+    let error = host.kontiki(arguments).err().with_context(|| format!("{arguments:?} succeeded"))?.to_string();
+    ensure!(error.contains(expected), "{arguments:?}: {error}");
+    Ok(())
+}
+
+fn nodes(host: &Host) -> Result<String> {
+    host.kubectl()?.run(&["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"])
+}
+
+fn create_secret(host: &Host) -> Result<()> {
+    host.kubectl()?.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"]).map(drop)
+}
+
+fn check_secret(host: &Host) -> Result<()> {
+    let secret = host.kubectl()?.get(&["secret", "kept"])?;
+    ensure!(secret["data"]["key"] == "dmFsdWU=", "{secret}");
+    Ok(())
+}
+
+fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
+    refused(host, &["node", "add"], "there is no cluster")?;
+    host.up(&[])?;
+    let kubectl = host.kubectl()?;
+    create_secret(host)?;
+    kubectl.run(&["create", "deployment", "app", "--image", TINY, "--", "sleep", "100000"])?;
+    let runs_on = |node: &str| {
+        eventually(DEADLINE, &format!("the Deployment runs on {node}"), || {
+            let pods =
+                kubectl.run(&["get", "pods", "-l", "app=app", "-o", "jsonpath={.items[*]['spec.nodeName','status.phase']}"])?;
+            ensure!(pods == format!("{node} Running"), "{pods}");
+            Ok(Some(()))
+        })
+    };
+    runs_on("agent-1")?;
+    refused(host, &["node", "remove", "server-1"], "the only server")?;
+    refused(host, &["node", "remove", "agent-7"], "has no node agent-7; it has server-1, agent-1")?;
+
+    // The new agent has the imported image, since there is no registry.
+    ensure!(host.kontiki(&["node", "add"])? == "agent-2 is Ready\n");
+    ensure!(host.kontiki(&["node", "remove", "agent-1"])? == "agent-1 was removed\n");
+    ensure!(!host.state().join("nodes/agent-1").exists());
+    runs_on("agent-2")?;
+
+    ensure!(host.kontiki(&["node", "add", "--role", "server"])? == "server-2 is Ready\n");
+    host.kontiki(&["node", "remove", "server-1"])?;
+    let listed = eventually(DEADLINE, "the API port leads to the new server", || nodes(host).map(Some))?;
+    ensure!(listed == "agent-2 server-2", "{listed}");
+    let node = kubectl.get(&["node", "server-2"])?;
+    ensure!(node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] == "", "{node}");
+    ensure!(host.kontiki(&["member", "list"])?.lines().skip(1).map(|line| line.contains("server-2")).eq([true]));
+    ensure!(host.run_pod("echo joined", &json!({}), &json!({}))? == "joined\n");
+
+    // A name is free again at once, and the original command line still starts the cluster.
+    ensure!(host.kontiki(&["node", "add"])? == "agent-1 is Ready\n");
+    host.kontiki(&["down", "--keep-data"])?;
+    refused(host, &["node", "add"], "is not running")?;
+    host.kontiki(&["up", "--servers", "1", "--agents", "1"])?;
+    ensure!(nodes(host)? == "agent-1 agent-2 server-2", "{}", nodes(host)?);
+    ensure!(host.kontiki(&["list"])?.split_whitespace().skip(6).eq(["running", "1", "2", "6443"]));
+    check_secret(host)
+}
+
+/// The procedure of docs/backup-restore.md for a cluster whose directory is gone.
+fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()> {
+    host.up(&[])?;
+    create_secret(host)?;
+    let (pki, kept) = (host.state().join("pki"), host.directory().join("pki"));
+    let mut save = Command::new("ip");
+    save.args(["netns", "exec", &format!("kontiki-{}", host.name)]).arg(binary().context("no binary")?).current_dir(&pki);
+    save.args(["snapshot", "save", "--endpoint", "https://10.89.0.11:2379"]).arg(host.directory().join("backup.db"));
+    text(&save.args(["--cacert", "store-ca.crt", "--cert", "store-client.crt", "--key", "store-client.key"]).output()?)?;
+    std::fs::rename(&pki, &kept)?;
+    host.kontiki(&["down"])?;
+
+    std::fs::create_dir_all(host.state())?;
+    std::fs::rename(&kept, &pki)?;
+    let store = host.state().join("nodes/server-1/store").display().to_string();
+    let members = "server-1=https://10.89.0.11:2380";
+    host.kontiki(&[
+        "snapshot",
+        "restore",
+        "backup.db",
+        "--name",
+        "server-1",
+        "--initial-cluster",
+        members,
+        "--data-dir",
+        &store,
+    ])?;
+    host.up(&[])?;
+    check_secret(host)?;
+    ensure!(host.run_pod("echo restored", &json!({}), &json!({}))? == "restored\n");
+    refused(host, &["node", "add"], "are fixed")
+}

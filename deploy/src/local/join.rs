@@ -1,0 +1,92 @@
+//! How the nodes of a local cluster become members: the first server runs with `--cluster-init`, and the others with `--join`.
+//!
+//! All nodes boot at once. A node's init holds a process back until its token or certificate is there.
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+
+use super::{link, paths::Paths};
+use crate::{
+    files::{SECRET, write_atomically},
+    spec::{ClusterSpec, Formation, Node, Role},
+};
+
+/// The operator's commands, which `kontiki-node` implements. They run in the link namespace, with a server's admin kubeconfig.
+#[async_trait(?Send)]
+pub trait Operator: Sync {
+    /// Creates a join token that does not expire.
+    async fn create_token(&self, kubeconfig: &Path, role: Role) -> Result<String>;
+    /// Removes a server from the store, if it is a member. Fails if that would cost the quorum.
+    async fn remove_member(&self, kubeconfig: &Path, node: &Node) -> Result<()>;
+    /// Deletes the Node and the pods of a machine that is gone, and frees its name.
+    async fn release_name(&self, kubeconfig: &Path, name: &str) -> Result<()>;
+    /// The servers that a machine knows, given its [`state_directory`].
+    fn known_servers(&self, state_directory: &Path) -> Result<Vec<IpAddr>>;
+}
+
+/// The directory in which a node's server, or an agent node's agent, keeps `node.json` and `pki`.
+pub(super) fn state_directory(paths: &Paths, node: &Node) -> PathBuf {
+    paths.node(&node.name).join(if node.role == Role::Server { "server" } else { "agent" })
+}
+
+/// The certificate and key that a server signs for the agent beside it.
+pub(super) fn kubelet_certificate(paths: &Paths, server: &Node) -> PathBuf {
+    state_directory(paths, server).join("pki/kubelet.pem")
+}
+
+pub(super) fn has_joined(paths: &Paths, node: &Node) -> bool {
+    state_directory(paths, node).join("node.json").exists()
+}
+
+/// The server through which `node` joins, or `None` if it is the one that creates the cluster.
+///
+/// While another server has joined, a wiped first server joins too: it must not create a second cluster.
+pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Option<Node> {
+    let servers = spec.server_nodes();
+    let mut members: Vec<&Node> = servers.iter().filter(|server| has_joined(paths, server)).collect();
+    if members.is_empty() {
+        members.extend(servers.first());
+    }
+    members.into_iter().find(|server| *server != node).cloned()
+}
+
+fn needs_token(paths: &Paths, spec: &ClusterSpec, node: &Node) -> bool {
+    spec.formation == Formation::Join
+        && !has_joined(paths, node)
+        && !paths.token(&node.name).exists()
+        && entry_server(paths, spec, node).is_some()
+}
+
+/// Whether a node's `server` or `agent` process has what it needs to start.
+pub(super) fn has_credentials(paths: &Paths, spec: &ClusterSpec, node: &Node, process: &str) -> bool {
+    match (spec.formation, node.role, process) {
+        (Formation::Explicit, ..) => true,
+        (Formation::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
+        // A node sees no other node's directory, so it cannot use `entry_server`.
+        (Formation::Join, ..) => has_joined(paths, node) || paths.token(&node.name).exists() || has_seeded_keys(paths, node),
+    }
+}
+
+/// Whether `node` was given the cluster's keys in order to create the cluster.
+fn has_seeded_keys(paths: &Paths, node: &Node) -> bool {
+    state_directory(paths, node).join("pki/ca.key").exists()
+}
+
+/// The nodes of a role that wait for a token.
+pub(super) fn without_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Vec<Node> {
+    spec.nodes().into_iter().filter(|node| node.role == role && needs_token(paths, spec, node)).collect()
+}
+
+/// Gives `nodes`, which have the same role, a token from the ready `server`.
+pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>, operator: &'static dyn Operator) -> Result<()> {
+    let Some(role) = nodes.first().map(|node| node.role) else { return Ok(()) };
+    let kubeconfig = paths.admin_kubeconfig(&server.name);
+    let token = link::inside(&paths.link(), async move |_| operator.create_token(&kubeconfig, role).await);
+    let token = token.context("create a join token")?;
+    nodes.into_iter().try_for_each(|node| write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET))
+}

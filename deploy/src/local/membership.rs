@@ -1,0 +1,141 @@
+//! Adds a node to a running local cluster, or removes one. The supervisor follows the changed spec.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::{
+    addons,
+    cgroup::Cgroup,
+    faults, images,
+    join::{self, Operator},
+    link,
+    lock::{self, Lock},
+    name_conflict,
+    paths::Paths,
+    provision,
+    readiness::Waiter,
+    supervisor,
+};
+use crate::spec::{ClusterSpec, Node, Role};
+
+/// How long the agents may take to learn of the servers that remain. They ask every five seconds.
+const LEARN_DEADLINE: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(50);
+
+/// A running cluster that nothing else is changing.
+struct Change {
+    paths: Paths,
+    spec: ClusterSpec,
+    operator: &'static dyn Operator,
+    lock: Lock,
+}
+
+/// Adds a node and returns it once it is Ready. A node that does not become Ready is removed again.
+pub fn add(cluster: &str, role: Role, operator: &'static dyn Operator) -> Result<Node> {
+    let mut change = Change::begin(cluster, operator)?;
+    let (spec, node) = change.spec.with_node(role)?;
+    let server = change.ready_server(&node)?;
+    change.remove_files(&node)?;
+    images::copy_imported(&change.paths, &change.spec, &node)?;
+    provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
+    change.spec = spec;
+    let Err(error) = change.admit(&node, &server) else { return Ok(node) };
+    Err(match change.remove(&node) {
+        Ok(()) => error.context(format!("{} was not added", node.name)),
+        Err(cleanup) => {
+            anyhow!("{error:#}\n{0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`", node.name)
+        }
+    })
+}
+
+/// Shuts a node down and deletes it with its files. If it is interrupted, running it again finishes the removal.
+pub fn remove(cluster: &str, node: &str, operator: &'static dyn Operator) -> Result<()> {
+    let change = Change::begin(cluster, operator)?;
+    change.remove(&change.spec.find_node(node)?)
+}
+
+impl Change {
+    fn begin(cluster: &str, operator: &'static dyn Operator) -> Result<Self> {
+        let paths = Paths::new(cluster)?;
+        // Taking the lock would create the state directory.
+        provision::read_spec(&paths)?;
+        let lock = lock::take(&paths)?;
+        name_conflict::check(&paths)?;
+        let is_running = supervisor::running(&paths)?.is_some();
+        ensure!(is_running, "cluster {cluster} is not running; `kontiki up --name {cluster}` starts it");
+        Ok(Self { spec: provision::read_spec(&paths)?, paths, operator, lock })
+    }
+
+    /// A ready server other than `node`.
+    fn ready_server(&self, node: &Node) -> Result<Node> {
+        let others: Vec<Node> = self.spec.server_nodes().into_iter().filter(|server| server != node).collect();
+        let ready = Waiter::new(&self.paths, &self.spec, Vec::new())?.ready_server(&others)?;
+        ready.with_context(|| format!("no other server is ready; `kontiki status --name {}` shows why", self.spec.name))
+    }
+
+    fn admit(&self, node: &Node, server: &Node) -> Result<()> {
+        let nodes = vec![node.clone()];
+        join::issue_token(&self.paths, server, nodes.clone(), self.operator)?;
+        let waiter = Waiter::new(&self.paths, &self.spec, nodes.clone())?;
+        if node.role == Role::Server {
+            waiter.servers(&nodes)?;
+        }
+        waiter.nodes(&nodes)?;
+        addons::label_nodes(&self.paths, &self.spec)
+    }
+
+    fn remove(&self, node: &Node) -> Result<()> {
+        let Self { paths, operator, lock, .. } = self;
+        let (operator, remaining) = (*operator, self.spec.without_node(node)?);
+        let kubeconfig = paths.admin_kubeconfig(&self.ready_server(node)?.name);
+        if node.role == Role::Server {
+            self.wait_until_agents_know(&remaining)?;
+            let (kubeconfig, node) = (kubeconfig.clone(), node.clone());
+            link::inside(&paths.link(), async move |_| operator.remove_member(&kubeconfig, &node).await)?;
+        }
+        fs::create_dir_all(paths.node(&node.name)).with_context(|| format!("create the directory of {}", node.name))?;
+        faults::stop(paths, node)?;
+        Cgroup::node(paths, &node.name).destroy()?;
+        let name = node.name.clone();
+        let released = link::inside(&paths.link(), async move |_| operator.release_name(&kubeconfig, &name).await);
+        released.with_context(|| format!("{} is stopped, but its Node was not deleted; run the command again", node.name))?;
+        provision::remove_node(paths, &remaining, lock)?;
+        self.remove_files(node)
+    }
+
+    /// An agent that knows only the server that is being removed would lose the cluster until its next start.
+    fn wait_until_agents_know(&self, remaining: &ClusterSpec) -> Result<()> {
+        let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
+        let end = Instant::now() + LEARN_DEADLINE;
+        for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent) {
+            while faults::running(&self.paths, agent).is_some() {
+                let known = self.operator.known_servers(&join::state_directory(&self.paths, agent))?;
+                if known.iter().any(|server| servers.contains(server)) {
+                    break;
+                }
+                ensure!(Instant::now() < end, "{} knows none of the other servers; stop it, or repair it first", agent.name);
+                std::thread::sleep(POLL);
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_files(&self, node: &Node) -> Result<()> {
+        let directory = self.paths.node(&node.name);
+        if directory.exists() {
+            images::release(&self.paths, node)?;
+        }
+        match fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("remove {}", directory.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! The identity settings of a node that creates or joins its cluster, as a real machine does.
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::{
+    keys::{ENCRYPTION, Keys},
+    settings::{self, Identity},
+};
+use crate::{
+    files::{PUBLIC, SECRET, write_atomically},
+    local::{join, paths::Paths},
+    spec::{ClusterSpec, Node, Role},
+};
+
+/// The settings of a node that joins through `entry`, or creates the cluster without one.
+pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<Identity> {
+    let membership = match entry {
+        Some(server) => json!({ "join": server.api_server(), "token-file": paths.token(&node.name) }),
+        None => json!({ "cluster-init": true }),
+    };
+    if node.role == Role::Agent {
+        return Ok(Identity { agent: membership, server: None });
+    }
+    if entry.is_none() && !join::has_joined(paths, node) {
+        seed_keys(paths, node, keys)?;
+    }
+    let server = json!({
+        "data-dir": paths.node(&node.name),
+        "store-dir": paths.store(&node.name),
+        "write-kubeconfig": paths.admin_kubeconfig(&node.name),
+        "tls-san": settings::extra_sans(spec).join(","),
+        // The agent is a process of its own, so that faults can strike one of the two.
+        "disable-agent": true,
+        // The supervisor gives LoadBalancer Services addresses on the host.
+        "disable-load-balancer": true,
+    });
+    let certificate = join::kubelet_certificate(paths, node);
+    let agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
+    Ok(Identity { agent, server: Some(settings::merged(server, membership)) })
+}
+
+/// Gives the first server the keys of the cluster's `pki` directory, which it uses instead of creating its own.
+fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
+    let pki = join::state_directory(paths, server).join("pki");
+    write_atomically(&pki.join("service-account.key"), keys.service_account.0.as_bytes(), SECRET)?;
+    write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
+    // Nodes are signed by the cluster's CA, so that a scraper can verify kubelets with its ServiceAccount's `ca.crt`.
+    for (name, ca) in
+        [("store-ca", &keys.store), ("front-proxy-ca", &keys.front_proxy), ("node-ca", &keys.cluster), ("ca", &keys.cluster)]
+    {
+        write_atomically(&pki.join(format!("{name}.crt")), ca.certificate().as_bytes(), PUBLIC)?;
+        write_atomically(&pki.join(format!("{name}.key")), ca.key().as_bytes(), SECRET)?;
+    }
+    Ok(())
+}

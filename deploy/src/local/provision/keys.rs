@@ -1,0 +1,81 @@
+//! The keys in a local cluster's `pki` directory. They are created once, and a restored directory is used as it is.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    files::{PUBLIC, SECRET, write_atomically},
+    pki::{Authority, Leaf, Pair, service_account_key},
+};
+
+/// Name of the file that configures encryption at rest.
+pub const ENCRYPTION: &str = "encryption.yaml";
+
+/// What the file begins with.
+const ENCRYPTION_HEAD: &str = "\
+# Encryption at rest. To rotate the key, add a new key in second place and run `kontiki up`. After a minute every server has
+# loaded it: move it to first place and run `kontiki up` again. After another minute, rewrite every Secret
+# (kubectl get secrets -A -o json | kubectl replace -f -) and remove the old key.
+";
+
+/// The cluster's keys.
+pub struct Keys {
+    pub cluster: Authority,
+    pub store: Authority,
+    /// Signs the certificate with which servers pass a user's identity to aggregated API servers.
+    pub front_proxy: Authority,
+    /// The private and the public key for ServiceAccount tokens.
+    pub service_account: (String, String),
+    /// The contents of [`ENCRYPTION`].
+    pub encryption: String,
+    pub administrator: Pair,
+}
+
+impl Keys {
+    pub fn read_or_generate(pki: &Path) -> Result<Self> {
+        let cluster = Authority::read_or_generate(pki, "ca", "kubernetes")?;
+        let store = Authority::read_or_generate(pki, "store-ca", "kontiki-store")?;
+        leaf(pki, "store-client", &store, &Leaf { common_name: "store-client", ..Leaf::default() })?;
+        let administrator = Leaf { common_name: "kubernetes-admin", organizations: &["system:masters"], ..Leaf::default() };
+        Ok(Self {
+            administrator: leaf(pki, "admin", &cluster, &administrator)?,
+            front_proxy: Authority::read_or_generate(pki, "front-proxy-ca", "front-proxy-ca")?,
+            service_account: service_account_files(pki)?,
+            encryption: encryption_configuration(pki)?,
+            cluster,
+            store,
+        })
+    }
+}
+
+fn service_account_files(folder: &Path) -> Result<(String, String)> {
+    let (private, public) = (folder.join("service-account.key"), folder.join("service-account.pub"));
+    if !private.exists() {
+        let (key, public_key) = service_account_key()?;
+        write_atomically(&public, public_key.as_bytes(), PUBLIC)?;
+        write_atomically(&private, key.as_bytes(), SECRET)?;
+    }
+    let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+    Ok((read(&private)?, read(&public)?))
+}
+
+/// The key that Secrets are encrypted with, the same on every server. What was stored before there was one is read as it is.
+fn encryption_configuration(folder: &Path) -> Result<String> {
+    let path = folder.join(ENCRYPTION);
+    if !path.exists() {
+        let text = format!("{ENCRYPTION_HEAD}{}", crate::pki::encryption_configuration()?);
+        write_atomically(&path, text.as_bytes(), SECRET)?;
+    }
+    fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+}
+
+/// Reads a certificate and its key, or signs and writes them if they do not exist.
+pub fn leaf(folder: &Path, name: &str, authority: &Authority, leaf: &Leaf<'_>) -> Result<Pair> {
+    if folder.join(format!("{name}.key")).exists() {
+        return Pair::read(folder, name);
+    }
+    let pair = authority.sign(leaf)?;
+    pair.write(folder, name)?;
+    Ok(pair)
+}

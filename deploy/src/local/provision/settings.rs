@@ -1,0 +1,84 @@
+//! The contents of a node's `server.yaml` and `agent.yaml`. Does no I/O.
+
+use std::{net::IpAddr, path::Path};
+
+use serde_json::{Value, json};
+
+use super::{keys::ENCRYPTION, registries};
+use crate::{
+    local::{addons, egress, forwarder::load_balancer::Range, paths::Paths},
+    spec::{API_PORT, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, STORE_CLIENT_PORT, STORE_PEER_PORT},
+};
+
+/// The settings that depend on how a node becomes a member.
+pub struct Identity {
+    pub agent: Value,
+    /// Absent on an agent node.
+    pub server: Option<Value>,
+}
+
+/// The keys of two objects; those of `more` win.
+pub fn merged(mut settings: Value, more: Value) -> Value {
+    if let (Some(settings), Value::Object(more)) = (settings.as_object_mut(), more) {
+        settings.extend(more);
+    }
+    settings
+}
+
+/// The names and addresses under which the host reaches the API.
+pub fn extra_sans(spec: &ClusterSpec) -> Vec<String> {
+    let addresses = [LINK_ADDRESS.to_string(), spec.api_endpoint().ip().to_string()];
+    addresses.into_iter().chain(spec.settings.cert_sans.iter().cloned()).collect()
+}
+
+/// The identity of an agent that is given its servers and its certificate.
+pub fn explicit_agent(paths: &Paths, spec: &ClusterSpec, node: &Node, certificate: &Path, key: &Path) -> Value {
+    let ca = paths.node_etc(&node.name).join("ca.crt");
+    json!({ "servers": spec.api_servers().join(","), "ca-file": ca, "cert-file": certificate, "key-file": key })
+}
+
+pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
+    let mut settings = json!({
+        "name": node.name,
+        "advertise-address": node.address,
+        "secure-port": API_PORT,
+        "store-client-port": STORE_CLIENT_PORT,
+        "store-peer-port": STORE_PEER_PORT,
+        // A copy of the file in the cluster's `pki` directory, which the user edits and backs up.
+        "encryption-provider-config": paths.node_etc(&node.name).join(ENCRYPTION),
+        "encryption-provider-config-automatic-reload": true,
+        "service-cluster-ip-range": spec.service_cidrs(),
+        "cluster-cidr": spec.pod_cidrs(),
+        "cluster-domain": spec.settings.dns_domain,
+    });
+    if let Some(socket) = paths.handover(&node.name) {
+        settings["handover-socket"] = json!(socket);
+    }
+    merged(merged(settings, identity), json!(spec.settings.server_flags))
+}
+
+pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
+    let etc = paths.node_etc(&node.name);
+    let addresses: Vec<String> = spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
+    let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
+    let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+    let settings = json!({
+        "node-name": node.name,
+        "node-ip": addresses.join(","),
+        "data-dir": paths.node(&node.name).join("agent"),
+        "log-dir": "/var/log/pods",
+        "cgroup-root": paths.node_cgroup(&node.name),
+        "node-labels": labels.join(","),
+        "register-with-taints": spec.taints(node).join(","),
+        "cluster-dns": spec.cluster_dns(),
+        "cluster-cidr": spec.pod_cidrs(),
+        "loopback-load-balancer-cidr": Range { api_port: spec.port }.cidr(),
+        "cluster-domain": spec.settings.dns_domain,
+        "port": KUBELET_PORT,
+        "resolv-conf": etc.join("resolv.conf"),
+        "kubelet-config": paths.kubelet_config(&node.name),
+        "registries-file": etc.join(registries::FILE),
+        "image-proxy": egress::image_proxy(),
+    });
+    merged(settings, identity)
+}

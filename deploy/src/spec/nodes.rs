@@ -1,0 +1,152 @@
+//! The nodes of a local cluster: their names and addresses, and how adding or removing one changes the spec.
+
+use std::{net::Ipv4Addr, path::Path};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{AGENTS_MAX, ClusterSpec, Extras, Formation, LINK_PREFIX, Node, Role, SERVERS_MAX, STORE_PEER_PORT, node_name};
+
+fn numbered(role: Role, number: u8) -> Node {
+    let [a, b, c] = LINK_PREFIX;
+    let first = if role == Role::Server { 10 } else { 100 };
+    Node { name: node_name(role, number), role, address: Ipv4Addr::new(a, b, c, first + number) }
+}
+
+impl ClusterSpec {
+    /// The nodes that the cluster was created with.
+    #[must_use]
+    pub fn initial_nodes(&self) -> Vec<Node> {
+        let servers = (1..=self.servers).map(|number| numbered(Role::Server, number));
+        servers.chain((1..=self.agents).map(|number| numbered(Role::Agent, number))).collect()
+    }
+
+    /// All nodes, servers first.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<Node> {
+        self.members.clone().unwrap_or_else(|| self.initial_nodes())
+    }
+
+    /// The number of nodes with this role.
+    #[must_use]
+    pub fn count(&self, role: Role) -> usize {
+        self.nodes().iter().filter(|node| node.role == role).count()
+    }
+
+    /// A node's own settings. An added node has the kubelet settings and the read-only mounts of the first node of its role,
+    /// and the mounts that server flags refer to. Other writable mounts may hold that node's data.
+    #[must_use]
+    pub fn extras(&self, name: &str) -> Extras {
+        let configured = |name: &str| self.extras.get(name).cloned().unwrap_or_default();
+        let Some(added) = self.node(name).filter(|node| !self.initial_nodes().contains(node)) else { return configured(name) };
+        let role = if self.agents == 0 { Role::Server } else { added.role };
+        let Extras { mut mounts, schedulable, kubelet, .. } = configured(&node_name(role, 1));
+        let flags = self.settings.server_flags.values().filter(|_| added.role == Role::Server);
+        mounts.retain(|mount| mount.read_only || flags.clone().any(|value| Path::new(value).starts_with(&mount.to)));
+        Extras { mounts, schedulable, kubelet, ..Extras::default() }
+    }
+
+    /// The servers alone.
+    #[must_use]
+    pub fn server_nodes(&self) -> Vec<Node> {
+        self.nodes().into_iter().filter(|node| node.role == Role::Server).collect()
+    }
+
+    /// Node of that name.
+    #[must_use]
+    pub fn node(&self, name: &str) -> Option<Node> {
+        self.nodes().into_iter().find(|node| node.name == name)
+    }
+
+    /// `name=https://address:2380` of every member, as etcd's `--initial-cluster` has it.
+    #[must_use]
+    pub fn initial_cluster(&self) -> String {
+        let member = |node: Node| format!("{}=https://{}:{STORE_PEER_PORT}", node.name, node.address);
+        self.server_nodes().into_iter().map(member).collect::<Vec<_>>().join(",")
+    }
+
+    /// Addresses of every API server.
+    #[must_use]
+    pub fn api_servers(&self) -> Vec<String> {
+        self.server_nodes().iter().map(Node::api_server).collect()
+    }
+
+    /// The node of that name; the error lists the nodes.
+    pub fn find_node(&self, name: &str) -> Result<Node> {
+        self.node(name).with_context(|| {
+            let names: Vec<_> = self.nodes().into_iter().map(|node| node.name).collect();
+            format!("cluster {} has no node {name}; it has {}", self.name, names.join(", "))
+        })
+    }
+
+    /// The spec with one more node, which has the lowest free number of its role, and that node.
+    pub fn with_node(&self, role: Role) -> Result<(Self, Node)> {
+        self.check_changeable()?;
+        let (mut nodes, limit) = (self.nodes(), if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX });
+        let node = (1..=limit).map(|number| numbered(role, number)).find(|node| !nodes.contains(node));
+        let node = node.with_context(|| format!("cluster {} has {limit} nodes of this role, which is the limit", self.name))?;
+        nodes.push(node.clone());
+        nodes.sort_by_key(|node| node.address);
+        Ok((Self { members: Some(nodes), ..self.clone() }, node))
+    }
+
+    /// The spec without a node.
+    pub fn without_node(&self, node: &Node) -> Result<Self> {
+        self.check_changeable()?;
+        let nodes: Vec<Node> = self.nodes().into_iter().filter(|other| other != node).collect();
+        let has_server = nodes.iter().any(|node| node.role == Role::Server);
+        ensure!(has_server, "{} is the only server; `kontiki down --name {}` removes the cluster", node.name, self.name);
+        Ok(Self { members: Some(nodes), ..self.clone() })
+    }
+
+    fn check_changeable(&self) -> Result<()> {
+        ensure!(
+            self.formation == Formation::Join,
+            "the nodes of cluster {} are fixed, because version 0.1.0 created it or it was restored into a new directory",
+            self.name
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::spec::Mount;
+
+    fn names(spec: &ClusterSpec) -> Vec<String> {
+        spec.nodes().into_iter().map(|node| node.name).collect()
+    }
+
+    #[test]
+    fn a_new_node_takes_the_lowest_free_number() {
+        let spec = ClusterSpec::new("c", 1, 2, 1);
+        let spec = spec.without_node(&spec.find_node("agent-1").unwrap()).unwrap().with_node(Role::Server).unwrap().0;
+        assert_eq!(names(&spec), ["server-1", "server-2", "agent-2"]);
+        let (spec, node) = spec.with_node(Role::Agent).unwrap();
+        assert_eq!((node.name.as_str(), node.address), ("agent-1", Ipv4Addr::new(10, 89, 0, 101)));
+        assert_eq!(names(&spec), ["server-1", "server-2", "agent-1", "agent-2"]);
+    }
+
+    #[test]
+    fn an_added_server_has_the_files_of_its_flags_and_no_other_data() {
+        let mount = |to: &str, read_only| Mount { from: "/host".into(), to: to.into(), read_only, receives_mounts: false };
+        let (policy, certificates) = (mount("/etc/policy", false), mount("/certs", true));
+        let mounts = vec![policy.clone(), certificates.clone(), mount("/data", false)];
+        let mut spec = ClusterSpec::new("c", 1, 0, 1);
+        spec.extras.insert("server-1".into(), Extras { mounts, ..Extras::default() });
+        spec.settings.server_flags.insert("audit-policy-file".into(), "/etc/policy/audit.yaml".into());
+        assert_eq!(spec.with_node(Role::Server).unwrap().0.extras("server-2").mounts, [policy, certificates.clone()]);
+        assert_eq!(spec.with_node(Role::Agent).unwrap().0.extras("agent-1").mounts, [certificates]);
+    }
+
+    #[test]
+    fn limits_and_fixed_clusters_are_refused() {
+        let error = ClusterSpec::new("c", SERVERS_MAX, 0, 1).with_node(Role::Server).unwrap_err();
+        assert!(error.to_string().contains("the limit"), "{error}");
+        let single = ClusterSpec::new("c", 1, 1, 1);
+        assert!(single.without_node(&single.nodes()[0]).unwrap_err().to_string().contains("the only server"));
+        let released: ClusterSpec = serde_json::from_str(r#"{"name":"c","servers":1,"agents":1,"port":1}"#).unwrap();
+        assert!(released.with_node(Role::Agent).unwrap_err().to_string().contains("are fixed"));
+    }
+}

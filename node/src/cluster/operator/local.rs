@@ -1,0 +1,52 @@
+//! The operator of local clusters: `kontiki up` and `kontiki node add|remove` change the membership through it.
+
+use std::{net::IpAddr, path::Path};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use kontiki_api::resources::{NODES, PODS};
+use kontiki_client::{DeleteOptions, Error, ListParams};
+use kontiki_deploy::{local::join::Operator, spec};
+use serde_json::Value;
+
+use super::{Cluster, NodeRecord};
+use crate::cluster::{protocol::Role, records, state::State};
+
+/// Uses the same operations as `kontiki token` and `kontiki member`.
+pub struct LocalOperator;
+
+#[async_trait(?Send)]
+impl Operator for LocalOperator {
+    async fn create_token(&self, kubeconfig: &Path, role: spec::Role) -> Result<String> {
+        let role = if role == spec::Role::Server { Role::Server } else { Role::Agent };
+        Ok(Cluster::open(Some(kubeconfig))?.create_token(role, None).await?.to_string())
+    }
+
+    async fn remove_member(&self, kubeconfig: &Path, node: &spec::Node) -> Result<()> {
+        let cluster = Cluster::open(Some(kubeconfig))?;
+        // A learner that never started has no name.
+        for member in cluster.members().await?.iter().filter(|member| member.peer.ip() == node.address) {
+            let wanted = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
+            cluster.remove_member(&wanted).await?;
+        }
+        Ok(())
+    }
+
+    async fn release_name(&self, kubeconfig: &Path, name: &str) -> Result<()> {
+        let client = Cluster::open(Some(kubeconfig))?.client;
+        let gone = |result: Result<(), Error>| result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) });
+        gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
+        // The pod garbage collector would wait most of a minute, and a new node of this name would run them meanwhile.
+        let on_node = ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
+        let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+        for pod in client.list::<Value>(PODS, "", &on_node).await?.items {
+            let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
+            gone(client.delete(PODS, namespace, name, &at_once).await)?;
+        }
+        records::delete::<NodeRecord>(&client, name).await.map(drop)
+    }
+
+    fn known_servers(&self, state_directory: &Path) -> Result<Vec<IpAddr>> {
+        Ok(State::read(state_directory)?.map(|state| state.servers).unwrap_or_default())
+    }
+}
