@@ -9,7 +9,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 SHIM := $(TARGET)/shim/kontiki-shim
 WITH_SHIM = cargo build --quiet --locked -p kontiki-shim --profile shim && export KONTIKI_SHIM="$(SHIM)"
 # Profile-guided optimization: see tools/profile.sh.
-WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTFLAGS"
+WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTFLAGS" \
+  KONTIKI_RUSTC_WRAPPER="$$RUSTC_WRAPPER" RUSTC_WRAPPER="$(CURDIR)/tools/profile/rustc.sh"
 # Always select the whole workspace: Cargo recompiles dependencies for each different set of packages, because their features
 # differ. Tests that take minutes have names that begin with long_.
 TESTS = cargo test --locked --workspace
@@ -89,7 +90,7 @@ chaos: build
 
 lint: setup-test
 	cargo fmt --all --check
-	shellcheck --external-sources tools/setup.sh tools/test-vm.sh tools/vm/*.sh
+	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/test-vm.sh tools/vm/*.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints rustc's flags for a binary that is fast at what servers do often, and small in the rest. What that is says a profile that
 # `make profile` has taken. It names functions as one version of rustc does; another version compiles without it.
-# A crate's functions have other names, too, once it or a crate below it depends on something new: then take a new one.
+# The names match only in a build with tools/profile/rustc.sh as RUSTC_WRAPPER.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 version=$(rustc --version | cut -d' ' -f2)

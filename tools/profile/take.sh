@@ -23,7 +23,7 @@ finish() {
 }
 trap finish EXIT
 say "building an instrumented binary"
-RUSTFLAGS="-Cprofile-generate=$work/raw" CARGO_TARGET_DIR=$work/target cargo build --release --locked -p kontiki
+RUSTC_WRAPPER=$here/rustc.sh RUSTFLAGS="-Cprofile-generate=$work/raw" CARGO_TARGET_DIR=$work/target cargo build --release --locked -p kontiki
 cp "$work/target/release/kontiki" "$work/kontiki"
 # Build scripts are instrumented too; discard their counters. From here on each process writes its own file.
 rm -rf "$work/raw"
