@@ -11,18 +11,23 @@ pub mod arguments;
 mod cluster_info;
 pub mod completion;
 mod connection;
+mod describe;
 pub mod discovery;
+mod dry_run;
 pub mod duration;
 pub mod error;
 mod events;
 mod get;
 pub mod jsonpath;
+mod nodes;
 pub mod object;
 pub mod output;
+pub mod pods;
 pub mod printers;
 pub mod session;
 pub mod table;
 pub mod targets;
+mod top;
 mod version;
 
 use std::{ffi::OsString, process::ExitCode};
@@ -40,6 +45,8 @@ enum Command {
     Get(get::Arguments),
     /// List events, oldest first
     Events(events::Arguments),
+    #[command(flatten)]
+    Pods(pods::Command),
     /// List the resources that the server serves
     ApiResources(api_resources::Arguments),
     /// Print the versions of this program and of the server
@@ -52,6 +59,7 @@ async fn dispatch(command: Command, session: &Session) -> Result<ExitCode> {
     match command {
         Command::Get(arguments) => get::run(&arguments, session).await,
         Command::Events(arguments) => events::run(&arguments, session).await,
+        Command::Pods(command) => command.run(session).await,
         Command::ApiResources(arguments) => api_resources::run(&arguments, session).await,
         Command::Version(arguments) => version::run(&arguments, Ok(session)).await,
         Command::ClusterInfo => cluster_info::run(session).await,

@@ -57,6 +57,14 @@ pub fn note(text: impl Display) {
     drop(io::stderr().write_all(escape(&format!("{text}\n")).as_bytes()));
 }
 
+/// Reports on standard error that a list is empty. `namespace` is empty for all namespaces and for a cluster-scoped resource.
+pub fn no_resources(namespace: &str) {
+    match namespace {
+        "" => note("No resources found"),
+        _ => note(format_args!("No resources found in {namespace} namespace.")),
+    }
+}
+
 /// Writes the server's warnings to standard error.
 pub fn warnings(warnings: &[String]) {
     for warning in warnings {

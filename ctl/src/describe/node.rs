@@ -1,0 +1,151 @@
+//! Describes a Node, with the resources that its pods request.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kontiki_api::{
+    kinds::pod::resources::{Amounts, pod_limits, pod_requests},
+    quantity::Quantity,
+};
+use serde_json::Value;
+
+use super::{
+    Related,
+    document::{Document, UNSET, entries, joined, or_none, show, show_or},
+    metadata, pod,
+};
+use crate::object::items;
+
+/// A Node.
+pub fn describe(document: &mut Document, node: &Value, related: &Related) {
+    let (meta, spec, status) = (&node["metadata"], &node["spec"], &node["status"]);
+    document.value(0, "Name", &meta["name"]);
+    let roles = entries(&meta["labels"]).filter_map(|(key, value)| match key.as_str() {
+        "kubernetes.io/role" => value.as_str(),
+        key => key.strip_prefix("node-role.kubernetes.io/"),
+    });
+    let roles: BTreeSet<_> = roles.filter(|role| !role.is_empty()).collect();
+    document.field(0, "Roles", or_none(Vec::from_iter(roles).join(",")));
+    metadata::labels_and_annotations(document, node);
+    document.optional_date(0, "CreationTimestamp", &meta["creationTimestamp"]);
+    let mut taints: Vec<_> = items(&spec["taints"]).iter().collect();
+    taints.sort_by_key(|taint| (taint["effect"].as_str(), taint["key"].as_str()));
+    document.list(0, "Taints", taints.into_iter().map(pod::taint));
+    document.field(0, "Unschedulable", spec["unschedulable"] == true);
+    match &related.lease {
+        Some(Ok(lease)) => {
+            document.line(0, "Lease:");
+            document.field(1, "HolderIdentity", show_or(&lease["spec"]["holderIdentity"], UNSET));
+            for (label, name) in [("AcquireTime", "acquireTime"), ("RenewTime", "renewTime")] {
+                let date = lease["spec"][name].is_string().then(|| document.date(&lease["spec"][name]));
+                document.field(1, label, date.as_deref().unwrap_or(UNSET));
+            }
+        }
+        Some(Err(error)) => document.field(0, "Lease", format!("Failed to get lease: {error}")),
+        None => {}
+    }
+    let dates = [("LastHeartbeatTime", "lastHeartbeatTime"), ("LastTransitionTime", "lastTransitionTime")];
+    metadata::dated_conditions(document, items(&status["conditions"]), &dates);
+    document.line(0, "Addresses:");
+    for address in items(&status["addresses"]) {
+        document.value(1, &show(&address["type"]), &address["address"]);
+    }
+    for (title, name) in [("Capacity:", "capacity"), ("Allocatable:", "allocatable")] {
+        for (index, (resource, amount)) in entries(&status[name]).enumerate() {
+            if index == 0 {
+                document.line(0, title);
+            }
+            document.value(1, resource, amount);
+        }
+    }
+    document.line(0, "System Info:");
+    for (label, name) in [
+        ("Machine ID", "machineID"),
+        ("System UUID", "systemUUID"),
+        ("Boot ID", "bootID"),
+        ("Kernel Version", "kernelVersion"),
+        ("OS Image", "osImage"),
+        ("Operating System", "operatingSystem"),
+        ("Architecture", "architecture"),
+        ("Container Runtime Version", "containerRuntimeVersion"),
+        ("Kubelet Version", "kubeletVersion"),
+        ("Kube-Proxy Version", "kubeProxyVersion"),
+    ] {
+        document.value(1, label, &status["nodeInfo"][name]);
+    }
+    document.optional(0, "PodCIDR", &spec["podCIDR"]);
+    document.optional(0, "PodCIDRs", &joined(&spec["podCIDRs"], ",").into());
+    document.optional(0, "ProviderID", &spec["providerID"]);
+    match &related.pods {
+        Some(pods) => allocation(document, status, pods),
+        None => document.field(0, "Pods", "not authorized"),
+    }
+}
+
+/// The requests or the limits of some pods.
+#[derive(Default)]
+struct Totals {
+    amounts: Amounts,
+    /// Whether a resource is printed with a binary suffix: its first amount decides, as in Kubernetes' sums.
+    binary: BTreeMap<String, bool>,
+}
+
+impl Totals {
+    fn of<'a>(pods: impl IntoIterator<Item = &'a Value>, list: &str) -> Self {
+        let mut totals = Self::default();
+        for spec in pods.into_iter().map(|pod| &pod["spec"]) {
+            for (name, amount) in if list == "requests" { pod_requests(spec) } else { pod_limits(spec) } {
+                let sum = totals.amounts.entry(name).or_default();
+                *sum = *sum + amount;
+            }
+            let holders = [spec].into_iter().chain(items(&spec["containers"])).chain(items(&spec["initContainers"]));
+            for (name, amount) in holders.flat_map(|holder| entries(&holder["resources"][list])) {
+                totals.binary.entry(name.clone()).or_insert_with(|| show(amount).ends_with('i'));
+            }
+        }
+        totals
+    }
+
+    fn amount(&self, resource: &str) -> String {
+        let amount = self.amounts.get(resource).copied().unwrap_or_default();
+        if self.binary.get(resource) == Some(&true) { amount.to_binary() } else { amount.to_string() }
+    }
+
+    /// The amount and its share of what the node can allocate, such as `100m (5%)`.
+    fn share(&self, resource: &str, allocatable: &Value) -> String {
+        let amount = i128::from(self.amounts.get(resource).map_or(0, |amount| amount.milli()));
+        let whole = i128::from(show(&allocatable[resource]).parse().map_or(0, Quantity::milli));
+        format!("{} ({}%)", self.amount(resource), (amount * 100).checked_div(whole).unwrap_or_default())
+    }
+}
+
+fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
+    let allocatable = status.get("allocatable").unwrap_or(&status["capacity"]);
+    document.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
+    document.header(1, &["Namespace", "Name", "CPU Requests", "CPU Limits", "Memory Requests", "Memory Limits", "Age"]);
+    for pod in pods {
+        let (meta, requests, limits) = (&pod["metadata"], Totals::of([pod], "requests"), Totals::of([pod], "limits"));
+        let cells = [
+            show(&meta["namespace"]),
+            show(&meta["name"]),
+            requests.share("cpu", allocatable),
+            limits.share("cpu", allocatable),
+            requests.share("memory", allocatable),
+            limits.share("memory", allocatable),
+            document.age(&meta["creationTimestamp"]),
+        ];
+        document.row(1, &cells.each_ref().map(String::as_str));
+    }
+    document.line(0, "Allocated resources:");
+    document.line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
+    document.header(1, &["Resource", "Requests", "Limits"]);
+    let (requests, limits) = (Totals::of(pods, "requests"), Totals::of(pods, "limits"));
+    let standard = ["cpu", "memory", "ephemeral-storage"];
+    let others = entries(allocatable).map(|(name, _)| name.as_str()).filter(|name| !standard.contains(name) && *name != "pods");
+    let (huge_pages, extended): (Vec<_>, Vec<_>) = others.partition(|name| name.starts_with("hugepages-"));
+    for name in standard.into_iter().chain(huge_pages) {
+        document.row(1, &[name, &requests.share(name, allocatable), &limits.share(name, allocatable)]);
+    }
+    for name in extended {
+        document.row(1, &[name, &requests.amount(name), &limits.amount(name)]);
+    }
+}

@@ -1,0 +1,148 @@
+//! The Volumes section of a pod or a pod template, and PersistentVolumeClaims.
+
+use serde_json::Value;
+
+use super::{
+    Related,
+    document::{Document, NONE, UNSET, entries, joined, show, show_or},
+    generic, metadata,
+};
+use crate::object::items;
+
+/// The label of a field, its name in the volume source, and the text for an absent value.
+type Field = (&'static str, &'static str, &'static str);
+
+const READ_ONLY: Field = ("ReadOnly", "readOnly", "false");
+const OPTIONAL: Field = ("Optional", "optional", "false");
+
+/// The Type line and the scalar fields of each volume source. Other sources are printed in the generic form.
+const SOURCES: &[(&str, &str, &[Field])] = &[
+    ("configMap", "ConfigMap (a volume populated by a ConfigMap)", &[("Name", "name", ""), OPTIONAL]),
+    (
+        "csi",
+        "CSI (a Container Storage Interface (CSI) volume source)",
+        &[("Driver", "driver", ""), ("FSType", "fsType", ""), READ_ONLY],
+    ),
+    ("downwardAPI", "DownwardAPI (a volume populated by information about the pod)", &[]),
+    (
+        "emptyDir",
+        "EmptyDir (a temporary directory that shares a pod's lifetime)",
+        &[("Medium", "medium", ""), ("SizeLimit", "sizeLimit", UNSET)],
+    ),
+    ("ephemeral", "EphemeralVolume (an inline specification for a volume that gets created and deleted with the pod)", &[]),
+    ("hostPath", "HostPath (bare host directory volume)", &[("Path", "path", ""), ("HostPathType", "type", "")]),
+    ("image", "Image (a container image or OCI artifact)", &[("Reference", "reference", ""), ("PullPolicy", "pullPolicy", "")]),
+    ("nfs", "NFS (an NFS mount that lasts the lifetime of a pod)", &[("Server", "server", ""), ("Path", "path", ""), READ_ONLY]),
+    (
+        "persistentVolumeClaim",
+        "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)",
+        &[("ClaimName", "claimName", ""), READ_ONLY],
+    ),
+    ("projected", "Projected (a volume that contains injected data from multiple sources)", &[]),
+    ("secret", "Secret (a volume populated by a Secret)", &[("SecretName", "secretName", ""), OPTIONAL]),
+];
+
+/// Volumes; `level` is 1 in a template.
+pub fn describe(document: &mut Document, level: usize, spec: &Value) {
+    let volumes = items(&spec["volumes"]);
+    if volumes.is_empty() {
+        return document.field(level, "Volumes", NONE);
+    }
+    document.line(level, "Volumes:");
+    for volume in volumes {
+        document.line(1, &format!("{}{}:", " ".repeat(level), show(&volume["name"])));
+        for (kind, source) in entries(volume).filter(|(key, _)| *key != "name") {
+            let Some((_, title, fields)) = SOURCES.iter().find(|(known, ..)| known == kind) else {
+                document.field(2, "Type", kind);
+                generic::content(document, 2, source);
+                continue;
+            };
+            document.field(2, "Type", title);
+            for (label, name, absent) in *fields {
+                document.field(2, label, show_or(&source[name], absent));
+            }
+            nested_fields(document, kind, source);
+        }
+    }
+}
+
+fn nested_fields(document: &mut Document, kind: &str, source: &Value) {
+    match kind {
+        "csi" => document.list(2, "VolumeAttributes", metadata::pairs(&source["volumeAttributes"])),
+        "downwardAPI" => {
+            document.line(2, "Items:");
+            for item in items(&source["items"]) {
+                let from = show_or(&item["fieldRef"]["fieldPath"], &show(&item["resourceFieldRef"]["resource"]));
+                document.line(3, &format!("{from} -> {}", show(&item["path"])));
+            }
+        }
+        "ephemeral" => {
+            let claim = &source["volumeClaimTemplate"];
+            document.value(2, "StorageClass", &claim["spec"]["storageClassName"]);
+            document.value(2, "Volume", &claim["spec"]["volumeName"]);
+            document.list(2, "Labels", metadata::pairs(&claim["metadata"]["labels"]));
+            metadata::annotations(document, 2, &claim["metadata"]["annotations"]);
+            storage(document, 2, claim);
+        }
+        "projected" => {
+            for projection in items(&source["sources"]) {
+                for (name, label) in [("secret", "SecretName"), ("configMap", "ConfigMapName")] {
+                    if projection[name].is_object() {
+                        document.value(2, label, &projection[name]["name"]);
+                        document.field(2, "Optional", projection[name]["optional"] == true);
+                    }
+                }
+                if projection["downwardAPI"].is_object() {
+                    document.field(2, "DownwardAPI", true);
+                }
+                document.optional(2, "TokenExpirationSeconds", &projection["serviceAccountToken"]["expirationSeconds"]);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// A PersistentVolumeClaim and the pods that use it.
+pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
+    let (meta, spec) = (&claim["metadata"], &claim["spec"]);
+    metadata::identity(document, claim);
+    document.field(0, "StorageClass", storage_class(claim));
+    match &meta["deletionTimestamp"] {
+        Value::Null => document.value(0, "Status", &claim["status"]["phase"]),
+        deleted => document.field(0, "Status", format!("Terminating (lasts {})", document.age(deleted))),
+    }
+    document.value(0, "Volume", &spec["volumeName"]);
+    metadata::labels_and_annotations(document, claim);
+    document.field(0, "Finalizers", format!("[{}]", joined(&meta["finalizers"], " ")));
+    storage(document, 0, claim);
+    let uses = |pod: &&Value| {
+        let owns = items(&meta["ownerReferences"]).iter().any(|owner| owner["uid"] == pod["metadata"]["uid"]);
+        owns || items(&pod["spec"]["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == meta["name"])
+    };
+    document.list(0, "Used By", related.pods.iter().flatten().filter(uses).map(|pod| show(&pod["metadata"]["name"])));
+    let dates = [("LastProbeTime", "lastProbeTime"), ("LastTransitionTime", "lastTransitionTime")];
+    metadata::dated_conditions(document, items(&claim["status"]["conditions"]), &dates);
+}
+
+/// The class of a claim; the deprecated annotation takes precedence.
+pub fn storage_class(claim: &Value) -> String {
+    let annotation = &claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
+    show_or(annotation, &show(&claim["spec"]["storageClassName"]))
+}
+
+fn storage(document: &mut Document, level: usize, claim: &Value) {
+    const MODES: [(&str, &str); 4] =
+        [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
+    let (spec, status) = (&claim["spec"], &claim["status"]);
+    let modes = MODES.iter().filter(|(name, _)| items(&status["accessModes"]).iter().any(|mode| mode == name));
+    document.value(level, "Capacity", &status["capacity"]["storage"]);
+    document.field(level, "Access Modes", modes.map(|(_, short)| *short).collect::<Vec<_>>().join(","));
+    document.optional(level, "VolumeMode", &spec["volumeMode"]);
+    let source = &spec["dataSource"];
+    if source.is_object() {
+        document.line(level, "DataSource:");
+        document.optional(level + 1, "APIGroup", &source["apiGroup"]);
+        document.value(level + 1, "Kind", &source["kind"]);
+        document.value(level + 1, "Name", &source["name"]);
+    }
+}

@@ -1,0 +1,42 @@
+//! The `--dry-run` flag of the commands that change objects.
+
+use kontiki_proto::api;
+
+/// How far a change goes.
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DryRun {
+    /// Make the change
+    #[value(alias = "false")]
+    None,
+    /// Print the change without sending it
+    #[value(alias = "true")]
+    Client,
+    /// Have the server validate and admit the change without storing it
+    Server,
+}
+
+impl DryRun {
+    /// The end of a line that reports a change.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Client => " (dry run)",
+            Self::Server => " (server dry run)",
+        }
+    }
+
+    /// The options of a write.
+    pub fn options(self, field_manager: &str) -> api::WriteOptions {
+        api::WriteOptions { dry_run: self != Self::None, field_manager: field_manager.to_owned(), ..Default::default() }
+    }
+}
+
+/// `--dry-run`.
+#[derive(clap::Args, Debug)]
+#[command(about = None, long_about = None)]
+pub struct DryRunFlag {
+    /// Change nothing
+    #[arg(long = "dry-run", value_enum, value_name = "MODE", default_value = "none")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    pub mode: DryRun,
+}

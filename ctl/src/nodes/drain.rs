@@ -1,0 +1,209 @@
+//! `kontiki drain`: cordons nodes, evicts their pods, and waits until those are gone.
+//!
+//! Invariant: every eviction has the pod's UID as a precondition, so a replacement with the same name is never evicted.
+
+use std::{
+    collections::BTreeSet,
+    hash::{BuildHasher, RandomState},
+    process::ExitCode,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use futures::future;
+use jiff::Timestamp;
+use kontiki_api::{
+    resources::{DAEMON_SETS, PODS},
+    selector::LabelSelector,
+};
+use kontiki_proto::api::{CreateRequest, DeleteOptions, DeleteRequest};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Selection,
+    plan::{self, Policy},
+};
+use crate::{
+    discovery::ResourceType,
+    dry_run::DryRun,
+    duration, error,
+    object::{self, Object},
+    output,
+    session::Session,
+    targets::Target,
+};
+
+/// The pause before a refused eviction is retried; up to a tenth is added as jitter.
+const RETRY: Duration = Duration::from_secs(5);
+/// The first and the longest interval at which an evicted pod is checked.
+const POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+
+/// The flags of `drain`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    policy: Policy,
+    /// Evict only the pods that match this label selector
+    #[arg(long, value_name = "SELECTOR")]
+    pod_selector: Option<String>,
+    /// Seconds that each pod has to terminate; a negative value uses the pod's own grace period
+    #[arg(long, value_name = "SECONDS", default_value_t = -1, allow_negative_numbers = true)]
+    grace_period: i64,
+    /// How long to wait for each node, such as 5m; 0 waits forever
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "0")]
+    timeout: Duration,
+    /// Delete the pods instead of evicting them, which bypasses PodDisruptionBudgets
+    #[arg(long)]
+    disable_eviction: bool,
+}
+
+impl Arguments {
+    /// Cordons all nodes, so that no pod moves from one to another, then drains them in turn.
+    pub async fn run(self, session: &Session) -> Result<ExitCode> {
+        // A closed pipe must not look like a completed drain.
+        self.drain_all(session).await.map_err(|error| match output::is_closed(&error) {
+            true => anyhow!("the drain was stopped because standard output was closed"),
+            false => error,
+        })
+    }
+
+    async fn drain_all(&self, session: &Session) -> Result<ExitCode> {
+        let selector = self.pod_selector.as_deref().unwrap_or_default();
+        LabelSelector::parse(selector).map_err(|why| anyhow!("invalid --pod-selector: {why}"))?;
+        let nodes = self.selection.read(session).await?;
+        for node in &nodes {
+            self.selection.cordon_one(session, node, true).await?;
+        }
+        let (mut pending, mut all_errors) = (Vec::new(), Vec::new());
+        for node in &nodes {
+            let errors = self.drain(session, node).await.unwrap_or_else(|error| vec![format!("{error:#}")]);
+            let summary = match &errors[..] {
+                [] => {
+                    self.selection.report(node, "drained")?;
+                    continue;
+                }
+                [only] => only.clone(),
+                several => format!("[{}]", several.join(", ")),
+            };
+            output::note(format_args!(
+                "error: unable to drain node {:?} due to error: {summary}, continuing command...",
+                node.name()
+            ));
+            pending.push(node.name());
+            all_errors.extend(errors);
+        }
+        if pending.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        output::note(format_args!("There are pending nodes to be drained:\n {}\n{}", pending.join("\n "), all_errors.join("\n")));
+        Ok(ExitCode::FAILURE)
+    }
+
+    /// Returns why pods are left on the node; nothing if it is drained.
+    async fn drain(&self, session: &Session, node: &Object) -> Result<Vec<String>> {
+        let target = Target {
+            label_selector: self.pod_selector.clone().unwrap_or_default(),
+            field_selector: format!("spec.nodeName={}", node.name()),
+            ..Target::all(&ResourceType::builtin(&PODS), "")
+        };
+        let pods = session.list(&target).await?.items;
+        let values: Vec<_> = pods.iter().map(|pod| &pod.value).collect();
+        let mut missing = BTreeSet::new();
+        for (namespace, name) in values.iter().copied().filter_map(plan::daemon_set).collect::<BTreeSet<_>>() {
+            match session.get(&ResourceType::builtin(&DAEMON_SETS), namespace, name).await {
+                Err(error) if error::is_not_found(&error) => drop(missing.insert((namespace, name))),
+                result => drop(result?),
+            }
+        }
+        let plan = self.policy.plan(&values, &missing, Timestamp::now());
+        if !plan.errors.is_empty() {
+            return Ok(plan.errors);
+        }
+        if !plan.warnings.is_empty() {
+            output::warnings(&[plan.warnings.join("; ")]);
+        }
+        let results = future::join_all(plan.evict.iter().map(|&index| self.remove(session, &pods[index]))).await;
+        Ok(results.iter().filter_map(|result| result.as_ref().err()).map(|error| format!("{error:#}")).collect())
+    }
+
+    /// Evicts a pod and waits until it is gone, within `--timeout`.
+    async fn remove(&self, session: &Session, pod: &Object) -> Result<()> {
+        let (name, namespace, dry_run) = (pod.name(), pod.namespace(), self.selection.dry_run.mode);
+        let (doing, done) = if self.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
+        let announce = || output::line(format_args!("{doing} pod {namespace}/{name}{}", dry_run.suffix()));
+        if dry_run == DryRun::Client {
+            return announce();
+        }
+        let failed = format!("error when {doing} pods/{name:?} -n {namespace:?}");
+        let mut stage = failed.clone();
+        let work = async {
+            loop {
+                announce()?;
+                let Err(error) = self.evict(session, pod).await else { break };
+                // 429: a budget refuses. 409: the UID differs, or the budget changed meanwhile. 403 can be a terminating namespace.
+                let status = error::status(&error);
+                let is_terminating = status
+                    .and_then(|status| status.details.as_ref())
+                    .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"));
+                match status.map(|status| status.code) {
+                    Some(404) => break,
+                    Some(403) if is_terminating => break,
+                    Some(409) if self.is_gone(session, pod).await? => break,
+                    Some(409 | 429) => {}
+                    _ => return Err(error),
+                }
+                output::note(format_args!("{failed} (will retry after {}s): {error:#}", RETRY.as_secs()));
+                sleep(RETRY + RETRY / 1000 * (RandomState::new().hash_one(()) % 100) as u32).await;
+            }
+            if dry_run == DryRun::Server {
+                return Ok(());
+            }
+            stage = format!("error when waiting for pod {name:?} in namespace {namespace:?} to terminate");
+            let mut interval = POLL.0;
+            while !self.is_gone(session, pod).await? {
+                sleep(interval).await;
+                interval = POLL.1.min(interval * 2);
+            }
+            self.selection.report(pod, done)
+        };
+        let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
+        let result = timeout(limit, work).await.unwrap_or_else(|_| Err(anyhow!("global timeout reached: {limit:?}")));
+        result.context(stage)
+    }
+
+    async fn evict(&self, session: &Session, pod: &Object) -> Result<()> {
+        let (grace_period_seconds, dry_run) =
+            (Some(self.grace_period).filter(|seconds| *seconds >= 0), self.selection.dry_run.mode == DryRun::Server);
+        let response = if self.disable_eviction {
+            let options = DeleteOptions { dry_run, grace_period_seconds, uid: pod.uid().into(), ..DeleteOptions::default() };
+            let (resource, name) = (pod.address(), pod.name().into());
+            session.client.delete(DeleteRequest { resource, name, options: Some(options), ..DeleteRequest::default() }).await?
+        } else {
+            let eviction = json!({
+                "apiVersion": "policy/v1",
+                "kind": "Eviction",
+                "metadata": { "name": pod.name(), "namespace": pod.namespace() },
+                "deleteOptions": {
+                    "gracePeriodSeconds": grace_period_seconds,
+                    "dryRun": dry_run.then_some(["All"]),
+                    "preconditions": { "uid": pod.uid() },
+                },
+            });
+            let (resource, object) = (pod.resource.subresource(pod.namespace(), "eviction"), object::encode(&eviction));
+            session.client.create(CreateRequest { resource, object, ..CreateRequest::default() }).await?
+        };
+        output::warnings(&response.warnings);
+        Ok(())
+    }
+
+    async fn is_gone(&self, session: &Session, pod: &Object) -> Result<bool> {
+        match session.get(&pod.resource, pod.namespace(), pod.name()).await {
+            Ok(current) => Ok(current.uid() != pod.uid() || self.policy.is_overdue(&current.value, Timestamp::now())),
+            Err(error) if error::is_not_found(&error) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! `kontiki exec`: runs a command in a container and exits with its exit code.
+
+use std::{
+    io::{self, IsTerminal},
+    process::ExitCode,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::BytesMut;
+use futures::{TryStreamExt, future};
+use kontiki_proto::api::{ExecRequest, ExecStart, exec_request::Message as Input, exec_response::Message as Output};
+use tokio::{
+    io::AsyncReadExt,
+    signal::unix::{Signal, SignalKind, signal},
+    sync::mpsc,
+};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{
+    select,
+    sink::Sink,
+    terminal::{self, RawMode},
+};
+use crate::{completion, duration, object::text, output, session::Session};
+
+/// The most that is read from standard input at once, in bytes.
+const CHUNK: usize = 32 << 10;
+/// Requests that wait for the connection.
+const QUEUE: usize = 4;
+
+/// The flags of `exec`.
+#[derive(clap::Args)]
+#[command(override_usage = "kontiki exec [OPTIONS] <POD|TYPE/NAME> -- <COMMAND>...")]
+pub struct Arguments {
+    /// POD, or TYPE/NAME such as deployment/web
+    #[arg(value_name = "POD|TYPE/NAME", add = completion::names("pods"))]
+    target: String,
+    #[arg(hide = true)]
+    undelimited: Vec<String>,
+    /// The command and its arguments
+    #[arg(last = true)]
+    command: Vec<String>,
+    /// Container [default: the kubectl.kubernetes.io/default-container annotation, else the first]
+    #[arg(short, long)]
+    container: Option<String>,
+    /// Pass standard input to the command
+    #[arg(short = 'i', long)]
+    stdin: bool,
+    /// Give the command a terminal; needs --stdin
+    #[arg(short, long)]
+    tty: bool,
+    /// Print only the command's output
+    #[arg(short, long)]
+    quiet: bool,
+    /// How long to wait for TYPE/NAME to have a pod
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "1m")]
+    pod_running_timeout: Duration,
+}
+
+impl Arguments {
+    /// Runs the command.
+    pub async fn run(self, session: &Session) -> Result<ExitCode> {
+        ensure!(
+            self.undelimited.is_empty(),
+            "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead"
+        );
+        ensure!(!self.command.is_empty(), "you must specify at least one command for the container");
+        let owner = select::object(session, &self.target).await?;
+        let pod = select::pods(session, &owner, self.pod_running_timeout).await?.swap_remove(0);
+        let phase = text(&pod.value["status"]["phase"]);
+        ensure!(
+            !matches!(phase, "Succeeded" | "Failed"),
+            "cannot exec into a container in a completed pod; current phase is {phase}"
+        );
+        let (container, mut notes) = select::container(&pod.value, self.container.as_deref())?;
+        let tty = self.tty && self.stdin && io::stdin().is_terminal();
+        if self.tty && self.stdin && !tty {
+            notes.push("Unable to use a TTY - input is not a terminal or the right kind of file".into());
+        } else if self.tty && !tty {
+            notes.push("Unable to use a TTY - --tty needs --stdin".into());
+        }
+        notes.into_iter().filter(|_| !self.quiet).for_each(output::note);
+        let (namespace, pod) = (pod.namespace().into(), pod.name().into());
+        let start = ExecStart { namespace, pod, container, command: self.command, stdin: self.stdin, tty };
+
+        let code = if tty {
+            // The default action of these signals would leave the terminal in raw mode.
+            let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
+            let mut signals = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>().context("handle signals")?;
+            tokio::select! {
+                code = execute(session, start) => code?,
+                (_, index, _) = future::select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {
+                    return Ok(ExitCode::from(128 + kinds[index].as_raw_value() as u8));
+                }
+            }
+        } else {
+            execute(session, start).await?
+        };
+        if code != 0 {
+            output::note(format_args!("command terminated with exit code {code}"));
+        }
+        Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
+    }
+}
+
+/// Runs the session until the command has exited. The terminal is restored when the future completes or is dropped.
+async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
+    let (stdin, tty) = (start.stdin, start.tty);
+    let resized = tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
+    let (sender, receiver) = mpsc::channel(QUEUE);
+    if let Some(size) = terminal::size().filter(|_| tty) {
+        sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await?;
+    }
+    let mut responses = session.client.exec(start, ReceiverStream::new(receiver)).await?;
+    let _raw_mode = tty.then(RawMode::enter).transpose()?;
+    let receive = async {
+        let (mut stdout, mut stderr) = (if tty { Sink::interactive() } else { Sink::stdout() }, Sink::stderr());
+        while let Some(response) = responses.try_next().await? {
+            match response.message {
+                Some(Output::Stdout(chunk)) => stdout.write(chunk).await?,
+                Some(Output::Stderr(chunk)) => stderr.write(chunk).await?,
+                Some(Output::ExitCode(code)) => return stdout.finish().await.and(stderr.finish().await).map(|()| code),
+                None => {}
+            }
+        }
+        bail!("the connection ended before the command did")
+    };
+    tokio::select! {
+        code = receive => code,
+        Err(error) = send_stdin(&sender), if stdin => Err(error),
+        () = send_sizes(&sender, resized) => bail!("the terminal's size cannot be watched"),
+    }
+}
+
+/// Sends standard input until its end, or until the server stops reading.
+async fn send_stdin(sender: &mpsc::Sender<ExecRequest>) -> Result<()> {
+    let mut stdin = tokio::io::stdin();
+    loop {
+        let mut chunk = BytesMut::with_capacity(CHUNK);
+        let is_end = stdin.read_buf(&mut chunk).await.context("read standard input")? == 0;
+        let message = if is_end { Input::CloseStdin(true) } else { Input::Stdin(chunk.freeze()) };
+        if sender.send(ExecRequest { message: Some(message) }).await.is_err() || is_end {
+            return Ok(());
+        }
+    }
+}
+
+/// Sends the terminal's size whenever it changes.
+async fn send_sizes(sender: &mpsc::Sender<ExecRequest>, resized: Option<Signal>) {
+    let Some(mut resized) = resized else { return future::pending().await };
+    while resized.recv().await.is_some() {
+        if let Some(size) = terminal::size() {
+            // If the server has stopped reading, its response says why.
+            sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await.ok();
+        }
+    }
+}
