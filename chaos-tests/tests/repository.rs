@@ -38,14 +38,15 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 19] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
+    ("yaml", &[]),
     ("api", &["cel"]),
     ("store", &["proto", "metrics", "judge"]),
     ("store/judge", &["proto"]),
-    ("apiserver", &["proto", "metrics", "cel", "api", "store"]),
+    ("apiserver", &["proto", "metrics", "cel", "yaml", "api", "store"]),
     ("client", &["proto", "api"]),
     ("controllers", &["metrics", "api", "client"]),
     ("scheduler", &["metrics", "api", "client"]),
@@ -57,7 +58,7 @@ const ARROWS: [(&str, &[&str]); 19] = [
         "node",
         &["proto", "metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"],
     ),
-    ("ctl", &["proto", "api", "client"]),
+    ("ctl", &["proto", "yaml", "api", "client"]),
     ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl"]),
     ("load", &["proto", "api", "client"]),
     ("chaos-tests", &["proto", "judge"]),

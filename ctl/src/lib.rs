@@ -19,6 +19,7 @@ pub mod error;
 mod events;
 mod get;
 pub mod jsonpath;
+pub mod manifest;
 mod nodes;
 pub mod object;
 pub mod output;

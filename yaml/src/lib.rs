@@ -1,0 +1,249 @@
+//! YAML, converted to JSON as kube-apiserver and kubectl convert it (sigs.k8s.io/yaml over go-yaml v2). Alias expansion is bounded.
+
+mod node;
+mod plain;
+mod rewrite;
+mod source;
+mod write;
+
+use serde::de::{DeserializeSeed, Error};
+use serde_json::Value;
+
+use self::{
+    node::{ALREADY_SET, Node, Pass},
+    source::Source,
+};
+pub use source::to_utf8;
+pub use write::encode;
+
+/// Duplicate keys that are reported: each costs another pass over the document.
+pub const REPEATED_MAX: usize = 10;
+/// What may be read again for them, beyond one pass, in bytes.
+const READ_AGAIN_MAX: usize = 1 << 20;
+/// Nesting of flow collections from which a document is rejected without being parsed.
+const DEPTH_MAX: usize = 1000;
+
+/// A decoded document.
+#[derive(Debug, PartialEq)]
+pub struct Document {
+    /// Its content.
+    pub value: Value,
+    /// The first keys that are given twice, each with its line, in the words of Kubernetes.
+    pub repeated: Vec<String>,
+}
+
+/// The words for keys that are given twice, where they are one error.
+#[must_use]
+pub fn unmarshal_error(repeated: &[String]) -> String {
+    format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
+}
+
+/// Decodes the first document of a body and ignores the others; JSON is YAML. An empty document is null.
+///
+/// # Errors
+/// The parser's message, or that the document expands to too much.
+pub fn decode(body: &[u8]) -> Result<Document, String> {
+    let text = source::to_utf8(body)?;
+    let source = Source::first_document(&text);
+    if let Some(document) = decode_json(&source.text) {
+        return Ok(document);
+    }
+    if is_deep(&source.text) {
+        return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
+    }
+    let mut source = source.with_visible_tags();
+    rewrite::unescape_apostrophes(&mut source.text)?;
+    rewrite::rename_redefined_anchors(&mut source.text)?;
+    let parse = |pass: &Pass<'_>| parse_first(&source.text, Node(pass));
+    let line = |error: &serde_norway::Error| error.location().map_or(0, |at| at.line().saturating_sub(source.added_lines));
+    let message = |error: serde_norway::Error| match error.to_string().split_once(" at line ") {
+        Some((problem, _)) => format!("yaml: line {}: {problem}", line(&error)),
+        None => format!("yaml: {error}"),
+    };
+    let mut pass = Pass::new(&source.text);
+    let mut value = parse(&pass).map_err(message)?;
+    if pass.is_provisional() {
+        pass = pass.again(None);
+        value = parse(&pass).map_err(message)?;
+    }
+    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (line(&error), error.to_string())));
+    Ok(Document { value, repeated })
+}
+
+/// The faster path for a document that is a JSON object.
+fn decode_json(text: &[u8]) -> Option<Document> {
+    if !text.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    let parse = |pass: &Pass<'_>| {
+        let mut parser = serde_json::Deserializer::from_slice(text);
+        Node(pass).deserialize(&mut parser).and_then(|value| parser.end().map(|()| value))
+    };
+    let pass = Pass::new(text);
+    let value = parse(&pass).ok()?;
+    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (error.line(), error.to_string())));
+    Some(Document { value, repeated })
+}
+
+/// Parses as far as the end of the first document.
+fn parse_first<'de, S: DeserializeSeed<'de>>(text: &'de [u8], seed: S) -> Result<S::Value, serde_norway::Error> {
+    serde_norway::Deserializer::from_slice(text)
+        .next()
+        .map_or_else(|| Err(Error::custom("no document")), |first| seed.deserialize(first))
+}
+
+/// Describes the duplicate keys that a pass has counted. The parsers reveal a position only in an error, so `fail` runs a pass that
+/// stops at one duplicate, and returns the line and the message.
+fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>) -> Vec<String> {
+    let count = pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
+    let describe = |(line, error): (usize, String)| {
+        let key = error.get(error.find("key \"")?..error.find(ALREADY_SET)?)?;
+        Some(format!("line {line}: {key}{ALREADY_SET}"))
+    };
+    (1..=count).filter_map(|number| fail(&pass.again(Some(number)))).filter_map(describe).collect()
+}
+
+/// Whether lists and maps stand in one another more often than anybody needs. The parser would notice last, having looked at all that
+/// are open with each word.
+fn is_deep(text: &[u8]) -> bool {
+    let (mut depth, mut before) = (0_usize, b'\n');
+    text.iter().any(|byte| {
+        match byte {
+            // Elsewhere it is a letter of some text.
+            b'[' | b'{' if b"[{,:-?\n".contains(&before) => depth += 1,
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if !matches!(byte, b' ' | b'\t' | b'\r') {
+            before = *byte;
+        }
+        depth > DEPTH_MAX
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn yaml_and_json_read_the_same() {
+        let wanted = json!({"a": [1, "x", null, true, 1.5], "80": {"b": {}}});
+        for text in [
+            "a: [1, x, null, true, 1.5]\n80:\n  b: {}\n",
+            r#" {"a": [1, "x", null, true, 1.5], "80": {"b": {}}}"#,
+            "{a: [1, x, ~, true, 1.5], 80: {b: {}}}",
+        ] {
+            assert_eq!(decode(text.as_bytes()).unwrap(), Document { value: wanted.clone(), repeated: Vec::new() }, "{text}");
+        }
+        assert!(decode(b"a: [").is_err());
+        assert!(decode(b"a: b: c").is_err());
+    }
+
+    #[test]
+    fn words_without_quotes_are_those_of_yaml_1_1() {
+        let text =
+            "mode: 0644\non: yes\ntexts: ['yes', \"0644\", !!str no, !!str 010, 2026-01-02, 10.0.0.1]\nfew: 2.0\n\"<<\": a\n";
+        let texts = json!(["yes", "0644", "no", "010", "2026-01-02", "10.0.0.1"]);
+        let wanted = json!({"mode": 420, "true": true, "texts": texts, "few": 2, "<<": "a"});
+        assert_eq!(decode(text.as_bytes()).unwrap().value, wanted);
+        assert_eq!(decode(br#"{"on": "yes", "<<": "0644"}"#).unwrap().value, json!({"on": "yes", "<<": "0644"}));
+    }
+
+    #[test]
+    fn only_the_first_document_is_read_however_it_is_saved() {
+        let utf16 = |order: fn(u16) -> [u8; 2]| "\u{feff}a: é\r\n---\r\n".encode_utf16().flat_map(order).collect::<Vec<_>>();
+        let texts = [
+            "a: é\n---",
+            "# comment\n--- # comment\na: é\n--- \na: other\n",
+            "a: é\r---\r[: }",
+            "%YAML 1.1\n---\na: !!str é\n...\nb: [",
+            "\u{feff}---\na: é\n",
+            "\u{feff}{\"a\": \"é\"}\n---\n",
+            "{\"a\": \"é\"}\n{\"a\": \"other\"}",
+        ];
+        let encoded = [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), b"a: \xc3\xa9\n---\n\xe9".to_vec()];
+        for body in texts.map(Vec::from).into_iter().chain(encoded) {
+            assert_eq!(decode(&body).map(|document| document.value), Ok(json!({"a": "é"})), "{}", body.escape_ascii());
+        }
+        assert_eq!(decode(b"a: |\n  ---\n---b: 1").unwrap().value, json!({"a": "---\n", "---b": 1}));
+        for empty in ["", " \n", "# comment!!\n", "---\n", "---\n---\na: 1"] {
+            assert_eq!(decode(empty.as_bytes()).unwrap().value, Value::Null, "{empty}");
+        }
+        assert_eq!(decode(b"\xff\xfea").unwrap_err(), "yaml: incomplete UTF-16 character");
+    }
+
+    /// The expected values are those that kube-apiserver v1.34 stores.
+    #[test]
+    fn tags_keys_and_anchors_are_read_as_by_kube_apiserver() {
+        for (text, expected) in [
+            (
+                "[!!bool yes, !!int 0644, !!int '1', !!float 1_0.5, !!null '', !!str &a yes]",
+                json!([true, 420, 1, 10.5, null, "yes"]),
+            ),
+            ("- !!binary aGk=\n- !!binary |\n  aGVs\n  bG8=\n- !!timestamp 2001-01-02", json!(["hi", "hello", "2001-01-02"])),
+            (
+                "[!a 1.10, ! yes, !a [0x10, !b ~], !!set {a}, !<tag:yaml.org,2002:str> no]",
+                json!(["1.10", "yes", [16, "~"], {"a": null}, "no"]),
+            ),
+            (
+                "{!a 010: a, !!merge <<: {b: c}, 1e10: d, 3.14159265358979: e}",
+                json!({"010": "a", "b": "c", "1e+10": "d", "3.1415927": "e"}),
+            ),
+            ("a: b !c\nyes: # d !e\n  no", json!({"a": "b !c", "true": false})),
+            ("[99999999999999999999, 1e18]", json!([1e20, 1_000_000_000_000_000_000_i64])),
+            (r#"["it\'s", "\\'", it\'s, "\x31"]"#, json!(["it's", "\\'", "it\\'s", "1"])),
+            ("[é, &a 1, *a, &a 2, 'x &a *a', &b 3, *a, *b] # &a", json!(["é", 1, 1, 2, "x &a *a", 3, 2, 3])),
+        ] {
+            assert_eq!(decode(text.as_bytes()).map(|document| document.value), Ok(expected), "{text}");
+        }
+        for invalid in ["!!int x", "!!binary '%'", ".inf", "{~: a}", "{[a]: b}", "&a [*a]", "*a", r#""\q""#] {
+            assert!(decode(invalid.as_bytes()).is_err(), "{invalid}");
+        }
+        assert_eq!(decode(b"a: !!str 1\na: 2").unwrap().repeated, ["line 2: key \"a\" already set in map"]);
+        assert_eq!(decode(b"a: !!str 1\nb: c: d").unwrap_err(), "yaml: line 2: mapping values are not allowed in this context");
+        assert!(decode("- &a 1\n- *a\n".repeat(100_000).as_bytes()).unwrap_err().contains("redefined anchors"));
+    }
+
+    #[test]
+    fn maps_are_merged_into_others() {
+        let text = "one: &one {a: 1, b: 1}\nother: &other {b: 2, c: 2}\nall:\n  <<: [*one, *other]\n  c: 3\n";
+        let found = decode(text.as_bytes()).unwrap();
+        assert_eq!(found.value["all"], json!({"a": 1, "b": 1, "c": 3}));
+        assert_eq!(found.repeated, ["line 5: key \"c\" already set in map"]);
+        assert!(decode(b"a:\n  <<: 1").unwrap_err().contains("map merge requires map"));
+    }
+
+    #[test]
+    fn keys_that_stand_twice_are_named_with_their_lines() {
+        let text = "\napiVersion: v1\nspec:\n  foo: 1\n  bar: 2\n  foo: 3\napiVersion: v2\n";
+        let found = decode(text.as_bytes()).unwrap();
+        assert_eq!(found.value["spec"]["foo"], 3);
+        assert_eq!(
+            unmarshal_error(&found.repeated),
+            "yaml: unmarshal errors:\n  line 6: key \"foo\" already set in map\n  line 7: key \"apiVersion\" already set in map"
+        );
+        let found = decode(b"{\"a\": 1,\n \"a\": 2}").unwrap();
+        assert_eq!(found.repeated, ["line 2: key \"a\" already set in map"]);
+        assert_eq!(decode("a: 1\n".repeat(1000).as_bytes()).unwrap().repeated.len(), REPEATED_MAX);
+    }
+
+    #[test]
+    fn aliases_do_not_become_gigabytes() {
+        let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x]\n");
+        for level in 1..12 {
+            let before = format!("*a{}", level - 1);
+            bomb.push_str(&format!("a{level}: &a{level} [{}]\n", [before.as_str(); 9].join(", ")));
+        }
+        let refused = decode(bomb.as_bytes()).unwrap_err();
+        assert!(refused.contains("excessive aliasing") || refused.contains("repetition limit"), "{refused}");
+        let deep = format!("{}{}", "[".repeat(1_000_000), "]".repeat(1_000_000));
+        assert_eq!(decode(deep.as_bytes()).unwrap_err(), "yaml: exceeded max depth of 1000");
+        let colours = format!("text: \"{}\"", "\\e[31m".repeat(2000));
+        assert!(decode(colours.as_bytes()).is_ok(), "brackets in a text are no lists");
+        let deep = format!("{}{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
+        assert!(decode(deep.as_bytes()).is_err());
+    }
+}

@@ -1,0 +1,80 @@
+//! Rewrites of the two constructs that serde_norway reads differently from go-yaml. Pure.
+//!
+//! Only a parser can distinguish them from the same characters in a scalar or comment, so each is located by the position of a parse
+//! error. That takes one pass per occurrence, within a budget.
+
+use std::{borrow::Cow, collections::BTreeMap, marker::PhantomData};
+
+use serde::de::IgnoredAny;
+
+/// Bytes that one rewrite may parse.
+const PARSED_BYTES_MAX: usize = 8 << 20;
+/// A reserved indicator: an error at the start of a token, and an ordinary character in a scalar or comment.
+const MASK: u8 = b'@';
+
+/// Offset of the first syntax error.
+fn error_offset(text: &[u8]) -> Option<usize> {
+    Some(super::parse_first(text, PhantomData::<IgnoredAny>).err()?.location()?.index())
+}
+
+/// Replaces the escape `\'` in double quotes, which go-yaml accepts, by `'`.
+///
+/// # Errors
+/// The budget is exceeded.
+pub fn unescape_apostrophes(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
+    if !text.windows(2).any(|pair| pair == br"\'") {
+        return Ok(());
+    }
+    let mut budget = PARSED_BYTES_MAX;
+    while let Some(at) = error_offset(text).filter(|at| text.get(*at..at + 2) == Some(br"\'")) {
+        budget = budget.checked_sub(text.len()).ok_or(r"yaml: too many \' escapes: an apostrophe needs none in double quotes")?;
+        text.to_mut().remove(at);
+    }
+    Ok(())
+}
+
+/// Gives each definition of an anchor name its own name. serde_norway resolves an alias of a redefined anchor to whichever anchor is
+/// defined next.
+///
+/// # Errors
+/// The budget is exceeded.
+pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
+    let candidates = candidates(text);
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    let mut masked = text.to_vec();
+    candidates.keys().for_each(|at| masked[*at] = MASK);
+    let (mut renamed, mut copied, mut budget) = (Vec::new(), 0, PARSED_BYTES_MAX);
+    let mut definitions = BTreeMap::new();
+    while let Some((&at, &name)) =
+        error_offset(&masked).and_then(|at| candidates.get_key_value(&at)).filter(|(at, _)| **at >= copied)
+    {
+        budget = budget.checked_sub(at).ok_or("yaml: too many uses of redefined anchors: give each anchor its own name")?;
+        masked[at] = text[at];
+        if text[at] == b'&' {
+            definitions.insert(name, at);
+        }
+        let end = at + 1 + name.len();
+        renamed.extend_from_slice(&text[copied..end]);
+        renamed.extend(definitions.get(name).map(|definition| format!("-defined-at-{definition}")).unwrap_or_default().bytes());
+        copied = end;
+    }
+    renamed.extend_from_slice(&text[copied..]);
+    *text = renamed.into();
+    Ok(())
+}
+
+/// By offset, the names of all `&name` and `*name` where the first occurs more than once and the second at all.
+fn candidates(text: &[u8]) -> BTreeMap<usize, &[u8]> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    let may_start_token = |at: usize| text[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || b"[{,:".contains(byte));
+    for at in (0..text.len()).filter(|at| matches!(text[*at], b'&' | b'*') && may_start_token(*at)) {
+        let name = text[at + 1..].split(|byte| !byte.is_ascii_alphanumeric() && !b"-_".contains(byte)).next();
+        if let Some(name) = name.filter(|name| !name.is_empty()) {
+            by_name.entry(name).or_default().push(at);
+        }
+    }
+    by_name.retain(|_, offsets| (2..offsets.len()).contains(&offsets.iter().filter(|at| text[**at] == b'&').count()));
+    by_name.into_iter().flat_map(|(name, offsets)| offsets.into_iter().map(move |at| (at, name))).collect()
+}

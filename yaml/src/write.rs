@@ -1,0 +1,252 @@
+//! Encodes responses as YAML. Strings that a YAML 1.1 parser would resolve to another type are quoted, because Go, Python and
+//! this server parse YAML 1.1, and clients often send a response back. Pure.
+
+use std::fmt::Write;
+
+use serde_json::Value;
+
+use super::plain;
+
+/// Writes a value as a document.
+#[must_use]
+pub fn encode(value: &Value) -> String {
+    let mut text = String::new();
+    match value {
+        Value::Object(members) if !members.is_empty() => write_members(&mut text, members, 0),
+        Value::Array(items) if !items.is_empty() => write_items(&mut text, items, 0),
+        other => write_leaf(&mut text, other, 0),
+    }
+    text
+}
+
+/// Lines of a map; the first one goes on where the text ends.
+fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, indent: usize) {
+    for (at, (name, value)) in members.iter().enumerate() {
+        if at > 0 {
+            start_line(text, indent);
+        }
+        write_word(text, name);
+        text.push(':');
+        match value {
+            Value::Object(members) if !members.is_empty() => {
+                text.push('\n');
+                start_line(text, indent + 2);
+                write_members(text, members, indent + 2);
+            }
+            // Lists stand as far left as the map that has them.
+            Value::Array(items) if !items.is_empty() => {
+                text.push('\n');
+                start_line(text, indent);
+                write_items(text, items, indent);
+            }
+            leaf => {
+                text.push(' ');
+                write_leaf(text, leaf, indent + 2);
+            }
+        }
+    }
+}
+
+/// Lines of a list; the first one goes on where the text ends.
+fn write_items(text: &mut String, items: &[Value], indent: usize) {
+    for (at, item) in items.iter().enumerate() {
+        if at > 0 {
+            start_line(text, indent);
+        }
+        text.push_str("- ");
+        match item {
+            Value::Object(members) if !members.is_empty() => write_members(text, members, indent + 2),
+            Value::Array(items) if !items.is_empty() => write_items(text, items, indent + 2),
+            leaf => write_leaf(text, leaf, indent + 2),
+        }
+    }
+}
+
+fn start_line(text: &mut String, indent: usize) {
+    text.extend(std::iter::repeat_n(' ', indent));
+}
+
+/// What stands on one line, or is a text of several.
+fn write_leaf(text: &mut String, value: &Value, indent: usize) {
+    match value {
+        Value::String(words) if is_block(words) => return write_block(text, words, indent),
+        Value::String(words) => write_word(text, words),
+        // Also `{}` and `[]`.
+        other => text.push_str(&other.to_string()),
+    }
+    text.push('\n');
+}
+
+/// Whether a text of several lines can stand as it is.
+fn is_block(text: &str) -> bool {
+    let is_seen = |letter: char| matches!(letter, '\n' | '\t') || is_printable(letter);
+    text.contains('\n') && !text.starts_with([' ', '\t', '\n']) && text.chars().all(is_seen)
+}
+
+fn write_block(text: &mut String, words: &str, indent: usize) {
+    text.push_str(match (words.ends_with("\n\n"), words.ends_with('\n')) {
+        (true, _) => "|+",
+        (false, true) => "|",
+        (false, false) => "|-",
+    });
+    text.push('\n');
+    for line in words.strip_suffix('\n').unwrap_or(words).split('\n') {
+        if !line.is_empty() {
+            start_line(text, indent);
+            text.push_str(line);
+        }
+        text.push('\n');
+    }
+}
+
+/// A text on one line.
+fn write_word(text: &mut String, word: &str) {
+    if is_plain(word) {
+        return text.push_str(word);
+    }
+    text.push('"');
+    for letter in word.chars() {
+        match letter {
+            '"' | '\\' => text.extend(['\\', letter]),
+            '\n' => text.push_str("\\n"),
+            '\t' => text.push_str("\\t"),
+            letter if is_printable(letter) => text.push(letter),
+            letter => {
+                let _ = write!(text, "\\u{:04x}", u32::from(letter));
+            }
+        }
+    }
+    text.push('"');
+}
+
+fn is_printable(letter: char) -> bool {
+    !letter.is_control() && !matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}
+
+/// Whether every reader takes a text without quotes for that text.
+fn is_plain(word: &str) -> bool {
+    let is_begun = word.starts_with(|first: char| first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '('));
+    let is_harmless = |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
+    is_begun && word.chars().all(is_harmless) && !word.ends_with([' ', ':']) && !word.contains(": ") && !is_something_else(word)
+}
+
+/// Whether a word without quotes is a truth value, nothing, a number or a time.
+fn is_something_else(word: &str) -> bool {
+    let digits = word.replace('_', "");
+    let is_clock = || {
+        let mut parts = digits.trim_start_matches(['+', '-']).split(':');
+        let is_number = |part: &str| part.bytes().all(|digit| digit.is_ascii_digit() || digit == b'.');
+        digits.contains(':') && parts.all(is_number)
+    };
+    let is_date = || {
+        let year = digits.split('-').next().unwrap_or_default();
+        digits.contains('-') && year.len() == 4 && year.bytes().all(|digit| digit.is_ascii_digit())
+    };
+    matches!(word.to_ascii_lowercase().as_str(), "true" | "false" | "null" | ".inf" | "+.inf" | ".nan")
+        || plain::read(word).is_some()
+        || digits.parse::<f64>().is_ok()
+        || is_clock()
+        || is_date()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::decode;
+
+    #[test]
+    fn what_is_written_is_read_as_the_same() {
+        let words = [
+            "yes",
+            "No",
+            "y",
+            "on",
+            "OFF",
+            "true",
+            "null",
+            "~",
+            "",
+            "0644",
+            "0o644",
+            "0x1F",
+            "1_000",
+            "1:20",
+            "190:20:30.5",
+            "1.5",
+            "1e3",
+            ".5",
+            "+1",
+            "-1",
+            ".inf",
+            "+.inf",
+            ".NaN",
+            "2024-01-01",
+            "2024-01-01T00:00:00Z",
+            "2001-1-1 1:1:1",
+            "=",
+            "<<",
+            "a: b",
+            "a #b",
+            "#b",
+            "- a",
+            "-",
+            "?",
+            "@a",
+            "`a",
+            "%a",
+            "!a",
+            "&a",
+            "*a",
+            "|a",
+            ">a",
+            "\"a\"",
+            "'a'",
+            "a\nb",
+            "a\n",
+            "\na",
+            "a\n\n",
+            " a\nb",
+            "a\n b",
+            "\ta",
+            "a\tb",
+            "a\r\nb",
+            "\u{2028}",
+            "\u{7}",
+            "\u{7f}",
+            "\u{feff}",
+            "{a}",
+            "[a]",
+            "a,b",
+            "a:",
+            "日本",
+            "😀",
+            "---",
+            "...",
+            "it's",
+            "\\",
+            "null ",
+            "10.0.0.1",
+            "1Gi",
+            "nginx:1.25",
+            "kube-system",
+            "a\n\n\nb\n",
+            "x\n---\ny",
+        ];
+        let named: serde_json::Map<_, _> = words.iter().map(|word| ((*word).to_owned(), json!([word]))).collect();
+        let value = json!({
+            "words": words.as_slice(), "named": named, "number": [0, -1, 1.5, u64::MAX], "other": [true, null, {}, [], [[1], {"a": {"b": []}}]]
+        });
+        let text = encode(&value);
+        assert_eq!(decode(text.as_bytes()).unwrap().value, value, "{text}");
+    }
+
+    #[test]
+    fn quotes_stand_where_somebody_would_read_something_else() {
+        let map = json!({"a": "yes", "b": "1_000", "c": "nginx:1.25", "d": "10.0.0.1", "e": "2026-01-02T03:04:05Z", "f": "x\ny\n", "g": {"l": ["z"]}});
+        let written = "a: \"yes\"\nb: \"1_000\"\nc: nginx:1.25\nd: 10.0.0.1\ne: \"2026-01-02T03:04:05Z\"\nf: |\n  x\n  y\ng:\n  l:\n  - z\n";
+        assert_eq!(encode(&map), written);
+    }
+}
