@@ -8,6 +8,7 @@
 
 mod api_resources;
 pub mod arguments;
+mod changes;
 mod cluster_info;
 pub mod completion;
 mod connection;
@@ -47,6 +48,8 @@ enum Command {
     /// List events, oldest first
     Events(events::Arguments),
     #[command(flatten)]
+    Changes(changes::Command),
+    #[command(flatten)]
     Pods(pods::Command),
     /// List the resources that the server serves
     ApiResources(api_resources::Arguments),
@@ -60,6 +63,7 @@ async fn dispatch(command: Command, session: &Session) -> Result<ExitCode> {
     match command {
         Command::Get(arguments) => get::run(&arguments, session).await,
         Command::Events(arguments) => events::run(&arguments, session).await,
+        Command::Changes(command) => command.run(session).await,
         Command::Pods(command) => command.run(session).await,
         Command::ApiResources(arguments) => api_resources::run(&arguments, session).await,
         Command::Version(arguments) => version::run(&arguments, Ok(session)).await,

@@ -1,5 +1,62 @@
 //! The commands that read manifests or change objects.
 
+#[path = "apply/kubectl.rs"]
+mod kubectl;
+#[path = "apply/workloads.rs"]
+mod workloads;
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use kontiki_chaos_tests::host::Host;
+
 use crate::Test;
 
-pub const TESTS: &[(&str, Test)] = &[];
+pub const TESTS: &[(&str, Test)] = &[
+    ("commands_have_the_output_and_effect_of_kubectl", kubectl::commands_match),
+    ("wait_explains_and_atomic_restores", workloads::wait_and_atomic),
+];
+
+/// The result of a command.
+#[derive(Debug)]
+struct Run {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+impl Run {
+    fn of(command: &mut Command) -> Result<Self> {
+        let output = command.output()?;
+        Ok(Self {
+            code: output.status.code(),
+            stdout: String::from_utf8(output.stdout)?,
+            stderr: String::from_utf8(output.stderr)?,
+        })
+    }
+
+    /// Fails unless the command exited with `code` and printed each of `texts`.
+    fn expect(self, code: i32, texts: &[&str]) -> Result<Self> {
+        let missing: Vec<_> = texts.iter().filter(|text| !self.stdout.contains(*text) && !self.stderr.contains(*text)).collect();
+        ensure!(
+            self.code == Some(code) && missing.is_empty(),
+            "expected exit code {code} and {missing:?}, got {:?}:\n{}{}",
+            self.code,
+            self.stdout,
+            self.stderr
+        );
+        Ok(self)
+    }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn kontiki(host: &Host, line: &str) -> Result<Run> {
+    Run::of(&mut host.command(&words(line)))
+}
+
+fn kubectl(host: &Host, line: &str) -> Result<Run> {
+    Run::of(host.kubectl()?.command(&words(line)).current_dir(host.directory()))
+}

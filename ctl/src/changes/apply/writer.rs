@@ -1,0 +1,296 @@
+//! Writes one stage of manifests: reads the live objects, sends the new ones through ApplyMany and patches the others.
+//!
+//! An existing object gets kubectl's three-way patch, because server-side apply merges differently: it keeps a field that the
+//! manifest has dropped if another manager, such as `kubectl apply` or `scale`, wrote it last.
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use futures::{StreamExt, stream};
+use kontiki_api::{decode::FieldValidation, object::meta, patch as patches};
+use kontiki_proto::api::{self, Outcome};
+use serde_json::Value;
+
+use super::{
+    configuration::{self, LAST_APPLIED},
+    migration,
+};
+use crate::{
+    changes::{
+        flags::Validation,
+        kinds::Kinds,
+        requests::{self, CONCURRENCY},
+        three_way::{self, Patch},
+    },
+    dry_run::DryRun,
+    error,
+    manifest::{Manifest, Source},
+    object::Object,
+    output,
+    session::Session,
+};
+
+/// kubectl's field managers. The server and kubectl know both when an object moves between the two kinds of apply.
+const SERVER_SIDE_MANAGER: &str = "kubectl";
+const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
+/// Server-side apply silently drops an annotation that exceeds the limit of 256 KiB, and Create reports it.
+const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
+
+/// The flags that select how manifests are merged into objects.
+#[derive(clap::Args, Debug)]
+#[command(about = None, long_about = None)]
+pub struct Method {
+    /// Merge on the server, and fail for a field that another manager owns
+    #[arg(long)]
+    server_side: bool,
+    /// With --server-side, take over the fields that other managers own
+    #[arg(long)]
+    force_conflicts: bool,
+    /// Name of the manager that owns the written fields [default: that of kubectl]
+    #[arg(long, value_name = "NAME")]
+    field_manager: Option<String>,
+}
+
+/// The settings of a [`Writer`] that depend on the command.
+pub struct Options {
+    /// `--dry-run`.
+    pub dry_run: DryRun,
+    /// `--validate`.
+    pub validation: Validation,
+    /// Whether the manifest is recorded in the object. A diff would show every change a second time in the annotation.
+    pub annotates: bool,
+    /// Whether the caller reads [`Done::before`], and more of [`Done::after`] than the name.
+    pub needs_states: bool,
+}
+
+/// The result of applying one manifest.
+pub enum Entry {
+    /// The object has the manifest's content.
+    Done(Done),
+    /// The manifest was not applied, or it is unknown whether it was.
+    Failed {
+        /// The cause, with the manifest's location.
+        error: Error,
+        /// The object and its earlier state, if the write may have taken effect.
+        uncertain: Option<Box<(Object, Option<Object>)>>,
+    },
+}
+
+/// A successful apply of one object.
+pub struct Done {
+    /// kubectl's word for it, such as `configured`.
+    pub operation: &'static str,
+    /// What the server did.
+    pub outcome: Outcome,
+    /// `None` if the object did not exist.
+    pub before: Option<Object>,
+    /// The stored object.
+    pub after: Object,
+}
+
+impl Done {
+    /// Whether the server stored a new version.
+    pub fn is_changed(&self) -> bool {
+        self.outcome != Outcome::Unchanged
+    }
+}
+
+/// A manifest with the state that it is applied to.
+struct Task<'a> {
+    source: &'a Source,
+    object: Object,
+    live: Option<Object>,
+    /// Whether it goes through ApplyMany.
+    is_streamed: bool,
+}
+
+/// Applies stages, one after the other.
+pub struct Writer<'a> {
+    session: &'a Session,
+    method: &'a Method,
+    options: Options,
+    kinds: Kinds,
+}
+
+impl<'a> Writer<'a> {
+    /// Validates the combination of flags.
+    pub fn new(session: &'a Session, method: &'a Method, options: Options) -> Result<Self> {
+        ensure!(method.server_side || !method.force_conflicts, "--force-conflicts only works with --server-side");
+        let is_local = options.dry_run == DryRun::Client;
+        ensure!(
+            !method.server_side || !is_local,
+            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server instead?)"
+        );
+        Ok(Self { session, method, options, kinds: Kinds::default() })
+    }
+
+    /// Applies manifests that do not depend on each other, and returns one entry for each, in order.
+    pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
+        let tasks = self.prepare(manifests).await;
+        let streamed: Vec<&Object> = tasks.iter().flatten().filter(|task| task.is_streamed).map(|task| &task.object).collect();
+        let (options, force) = (self.write_options(SERVER_SIDE_MANAGER), self.method.force_conflicts);
+        let mut responses = requests::apply_many(self.session, &streamed, &options, force).await.into_iter();
+        let this = &*self;
+        let writes = tasks.into_iter().map(|task| {
+            let response = task.as_ref().is_ok_and(|task| task.is_streamed).then(|| responses.next()).flatten();
+            async move {
+                match task {
+                    Ok(task) => this.finish(task, response).await,
+                    Err(error) => Entry::Failed { error, uncertain: None },
+                }
+            }
+        });
+        let entries: Vec<Entry> = stream::iter(writes).buffered(CONCURRENCY).collect().await;
+        for entry in entries.iter().filter(|_| !options.dry_run) {
+            if let Entry::Done(done) = entry {
+                self.kinds.stored(&done.after.value);
+            }
+        }
+        entries
+    }
+
+    fn write_options(&self, default_manager: &str) -> api::WriteOptions {
+        let manager = self.method.field_manager.as_deref().unwrap_or(default_manager);
+        api::WriteOptions {
+            field_validation: self.options.validation.directive().to_owned(),
+            ..self.options.dry_run.options(manager)
+        }
+    }
+
+    async fn prepare<'m>(&mut self, manifests: &[&'m Manifest]) -> Vec<Result<Task<'m>>> {
+        let mut objects = Vec::with_capacity(manifests.len());
+        for manifest in manifests {
+            objects.push(self.kinds.object(self.session, manifest).await.and_then(|object| named(object, &manifest.source)));
+        }
+        let needs_live = !self.method.server_side || self.options.needs_states;
+        let valid: Vec<&Object> = objects.iter().flatten().filter(|_| needs_live).collect();
+        let mut lives = requests::read_many(self.session, &valid).await.into_iter();
+        let task = |(object, manifest): (Result<Object>, &&'m Manifest)| {
+            let (object, source) = (object?, &manifest.source);
+            let live = lives.next().transpose().with_context(|| format!("error when retrieving the object of {source}"))?;
+            Ok(self.task(source, object, live.flatten()))
+        };
+        objects.into_iter().zip(manifests).map(task).collect()
+    }
+
+    fn task<'m>(&self, source: &'m Source, mut object: Object, live: Option<Object>) -> Task<'m> {
+        if self.method.server_side {
+            return Task { source, object, live, is_streamed: true };
+        }
+        if self.options.annotates || live.is_some() {
+            object.value = configuration::annotate(&object.value);
+        }
+        let value = &mut object.value;
+        if !self.options.annotates
+            && let Some(annotations) = value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
+        {
+            annotations.remove(LAST_APPLIED);
+        }
+        // The server would rewrite the annotation of an object whose nulls were pruned, and rejects the fields of an export.
+        let is_streamed = live.is_none()
+            && !configuration::prune_nulls(value)
+            && ["uid", "resourceVersion", "managedFields"].iter().all(|field| meta::get(value, field).is_none())
+            && meta::annotation(value, LAST_APPLIED).is_none_or(|recorded| recorded.len() < ANNOTATION_BYTES_SAFE)
+            && self.options.dry_run != DryRun::Client;
+        Task { source, object, live, is_streamed }
+    }
+
+    async fn finish(&self, task: Task<'_>, streamed: Option<Result<api::WriteResponse>>) -> Entry {
+        let (verb, result) = match (streamed, &task.live) {
+            (Some(response), _) if self.method.server_side => ("applying", self.applied_on_server(&task.object, response).await),
+            (_, Some(live)) => ("patching", self.patch(&task.object, live).await),
+            (streamed, None) => ("creating", self.create(&task.object, streamed).await),
+        };
+        match result {
+            Ok((operation, outcome, after)) => {
+                Entry::Done(Done { operation, outcome, before: task.live, after: after.unwrap_or(task.object) })
+            }
+            Err(error) => {
+                let is_uncertain = error::status(&error).is_none_or(|status| status.code >= 500);
+                let uncertain = is_uncertain.then(|| Box::new((task.object, task.live)));
+                Entry::Failed { error: error.context(format!("error when {verb} {}", task.source)), uncertain }
+            }
+        }
+    }
+
+    /// Decoding is most of the client's work for a small object, so it is skipped if nothing reads the result.
+    fn written(&self, operation: &'static str, object: &Object, response: &api::WriteResponse) -> Result<Written> {
+        let after = self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
+        Ok((operation, response.outcome(), after))
+    }
+
+    async fn create(&self, object: &Object, streamed: Option<Result<api::WriteResponse>>) -> Result<Written> {
+        // Server-side apply is stricter than Create, for example about repeated variable names, and needs the verb `patch`.
+        let may_create =
+            |error: &Error| error::status(error).is_some_and(|status| matches!(status.code, 400 | 403 | 405 | 409 | 415 | 500));
+        let response = match streamed {
+            _ if self.options.dry_run == DryRun::Client => return Ok(("created", Outcome::Created, None)),
+            Some(response) if !response.as_ref().is_err_and(may_create) => response?,
+            _ => requests::create(self.session, object, self.write_options(CLIENT_SIDE_MANAGER)).await?,
+        };
+        self.written(if response.outcome() == Outcome::Created { "created" } else { "configured" }, object, &response)
+    }
+
+    async fn patch(&self, object: &Object, live: &Object) -> Result<Written> {
+        let name = format!("{}/{}", live.resource.resource, live.name());
+        if self.options.annotates && meta::annotation(&live.value, LAST_APPLIED).is_none() {
+            output::note(format_args!(
+                "Warning: resource {name} is missing the {LAST_APPLIED} annotation which is required by kontiki apply. The missing \
+                 annotation will be patched automatically."
+            ));
+        }
+        if meta::is_deleting(&live.value) {
+            output::note(format_args!("Warning: Detected changes to resource {name} which is currently being deleted."));
+        }
+        let patch = configuration::patch(&object.value, &live.value)?;
+        if patch.is_empty() {
+            return Ok(("unchanged", Outcome::Unchanged, self.options.needs_states.then(|| live.clone())));
+        }
+        if self.options.dry_run == DryRun::Client {
+            return Ok(("configured", Outcome::Updated, Some(patch_locally(live, &patch)?)));
+        }
+        let response = requests::patch(self.session, object, "", &patch, self.write_options(CLIENT_SIDE_MANAGER)).await?;
+        self.written("configured", object, &response)
+    }
+
+    /// Completes a server-side apply: fields that only a client-side apply owned are taken over, and removed if they were dropped.
+    async fn applied_on_server(&self, object: &Object, response: Result<api::WriteResponse>) -> Result<Written> {
+        let response = response?;
+        let (mut after, mut outcome) = (requests::decode(object, &response)?, response.outcome());
+        let options = self.write_options(SERVER_SIDE_MANAGER);
+        if let Some(patch) = migration::patch(&after.value, &options.field_manager).filter(|_| !options.dry_run) {
+            let migrate = async {
+                requests::patch(self.session, object, "", &patch, options.clone()).await?;
+                let response = requests::apply_many(self.session, &[object], &options, self.method.force_conflicts).await.pop();
+                requests::decode(object, &response.context("the server sent no response")??)
+            };
+            match migrate.await {
+                Ok(migrated) => (after, outcome) = (migrated, Outcome::Updated),
+                Err(error) => output::note(format_args!(
+                    "Warning: {} keeps the fields of an earlier client-side apply until the next apply: {error:#}",
+                    object.reference()
+                )),
+            }
+        }
+        Ok(("serverside-applied", outcome, Some(after)))
+    }
+}
+
+/// The operation, the outcome, and the stored object if it was decoded.
+type Written = (&'static str, Outcome, Option<Object>);
+
+fn named(object: Object, source: &Source) -> Result<Object> {
+    match (object.name(), meta::text(&object.value, "generateName")) {
+        ("", "") => bail!("error validating {source}: metadata.name is not set"),
+        ("", prefix) => bail!("error validating {source}: from {prefix}: cannot use generate name with apply"),
+        _ => Ok(object),
+    }
+}
+
+fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
+    let body = patch.body.to_string().into_bytes();
+    let patched = match three_way::type_of(&live.value) {
+        Some(type_) => patches::apply(patches::PatchType::Strategic, &live.value, &body, type_, FieldValidation::Ignore)
+            .map(|done| done.object),
+        None => patches::apply_untyped(patches::PatchType::Merge, &live.value, &body),
+    };
+    Ok(Object::new(&live.resource, patched.map_err(|status| Error::msg(status.message))?))
+}

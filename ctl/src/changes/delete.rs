@@ -1,0 +1,201 @@
+//! `kontiki delete`: deletes objects and waits until they are gone.
+
+use std::{io::IsTerminal, process::ExitCode, time::Duration};
+
+use anyhow::{Error, Result, ensure};
+use clap::ArgAction;
+use futures::{StreamExt, stream};
+use kontiki_api::object::meta;
+use kontiki_proto::api;
+use serde_json::json;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    flags::{Scope, Selection},
+    report::Reporter,
+    requests::{self, CONCURRENCY},
+};
+use crate::{
+    dry_run::{DryRun, DryRunFlag},
+    duration, error,
+    object::Object,
+    output,
+    printers::OutputFlags,
+    session::Session,
+};
+
+/// The end of the help text.
+pub const EXAMPLES: &str = "Examples:
+  kontiki delete pod web-0
+  kontiki delete deployments,services -l app=web
+  kontiki delete -f app.yaml --ignore-not-found";
+/// kubectl's limit for a wait without `--timeout`.
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+/// After this time, a terminal shows what the command waits for.
+const NOTICE_AFTER: Duration = Duration::from_secs(5);
+
+/// What happens to the dependents of a deleted object.
+#[derive(clap::ValueEnum, Clone, Copy, Debug)]
+enum Cascade {
+    /// Delete them afterwards
+    #[value(alias = "true")]
+    Background,
+    /// Delete them first
+    Foreground,
+    /// Keep them
+    #[value(alias = "false")]
+    Orphan,
+}
+
+/// The flags of `delete`.
+#[derive(clap::Args, Debug)]
+pub struct Arguments {
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    scope: Scope,
+    /// Succeed if an object does not exist [default: true with --all or a selector]
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    ignore_not_found: Option<bool>,
+    /// What happens to dependents, such as the pods of a Deployment
+    #[arg(long, value_enum, value_name = "MODE", default_value = "background")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "background")]
+    cascade: Cascade,
+    /// Seconds that a pod has to terminate; negative for the pod's own setting
+    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
+    grace_period: Option<i64>,
+    /// The same as --grace-period=1
+    #[arg(long, conflicts_with = "grace_period")]
+    now: bool,
+    /// Remove the objects from the API at once, even if their containers still run
+    #[arg(long)]
+    force: bool,
+    /// Wait until the objects are gone
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "true", default_missing_value = "true", hide_possible_values = true)]
+    wait: bool,
+    /// How long to wait; 0 means a week
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "0")]
+    timeout: Duration,
+    #[command(flatten)]
+    dry_run: DryRunFlag,
+    /// Print only TYPE/NAME
+    #[arg(short, long, value_name = "FORMAT", value_parser = ["name"])]
+    output: Option<String>,
+}
+
+impl Arguments {
+    /// Deletes the objects, and continues after one that fails.
+    pub async fn run(self, session: &Session) -> Result<ExitCode> {
+        let options = self.options()?;
+        let mut reporter = Reporter::new(&OutputFlags { output: self.output.clone(), ..Default::default() }, self.dry_run.mode)?;
+        let (targets, mut errors) = self.selection.targets(session, &self.scope).await?;
+        let has_names = targets.iter().any(|target| target.name.is_some());
+        ensure!(!has_names || !self.scope.all, "name cannot be provided when --all is specified");
+        if options.grace_period_seconds == Some(0) {
+            output::note(
+                "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The \
+                 resource may continue to run on the cluster indefinitely.",
+            );
+        }
+        // A named object is not read first: the user may only be allowed to delete it.
+        let mut objects = Vec::new();
+        for target in &targets {
+            let named = |name| Object::new(&target.resource, json!({"metadata": {"name": name, "namespace": target.namespace}}));
+            match &target.name {
+                Some(name) => objects.push(named(name)),
+                None => match session.list(target).await {
+                    Ok(list) => objects.extend(list.items),
+                    Err(error) => errors.push(error),
+                },
+            }
+        }
+        if objects.is_empty() && errors.is_empty() {
+            output::line("No resources found")?;
+        }
+        if session.explicit_namespace && !self.scope.all_namespaces && objects.iter().any(|object| !object.resource.namespaced) {
+            output::note("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
+        }
+
+        let mut terminating = Vec::new();
+        let (this, options) = (&self, &options);
+        let deletions = objects.iter().map(|object| async move { (object, this.delete(session, object, options).await) });
+        let mut deletions = stream::iter(deletions).buffered(CONCURRENCY);
+        while let Some((object, result)) = deletions.next().await {
+            match result {
+                Ok(left) => {
+                    reporter.report_line(object, &line(object, options));
+                    terminating.extend(left);
+                }
+                Err(error) if error::is_not_found(&error) && self.ignore_not_found.unwrap_or(!has_names) => {}
+                Err(error) => errors.push(error),
+            }
+        }
+        if self.wait && errors.is_empty() {
+            let deadline = Instant::now() + if self.timeout.is_zero() { WEEK } else { self.timeout };
+            errors = wait(session, &terminating, deadline).await;
+        }
+        Ok(reporter.finish(errors))
+    }
+
+    fn options(&self) -> Result<api::DeleteOptions> {
+        let seconds = if self.now { Some(1) } else { self.grace_period.filter(|seconds| *seconds >= 0) };
+        ensure!(
+            !self.force || seconds.unwrap_or(0) == 0,
+            "--force and --grace-period greater than 0 cannot be specified together"
+        );
+        Ok(api::DeleteOptions {
+            dry_run: self.dry_run.mode != DryRun::None,
+            // Only --force skips the kubelet's confirmation.
+            grace_period_seconds: if self.force { Some(0) } else { seconds.map(|seconds| seconds.max(1)) },
+            propagation_policy: format!("{:?}", self.cascade),
+            ..Default::default()
+        })
+    }
+
+    /// Returns the object if it is still terminating.
+    async fn delete(&self, session: &Session, object: &Object, options: &api::DeleteOptions) -> Result<Option<Object>> {
+        if self.dry_run.mode == DryRun::Client {
+            return Ok(None);
+        }
+        let left = requests::decode(object, &requests::delete(session, object, options.clone()).await?)?;
+        Ok(Some(left).filter(|left| meta::is_deleting(&left.value) && !options.dry_run))
+    }
+}
+
+fn line(object: &Object, options: &api::DeleteOptions) -> String {
+    let force = if options.grace_period_seconds == Some(0) { "force " } else { "" };
+    let namespace = if object.resource.namespaced { format!(" from {} namespace", object.namespace()) } else { String::new() };
+    format!("{} \"{}\" {force}deleted{namespace}", object.resource.qualified_kind(), object.name())
+}
+
+async fn wait(session: &Session, objects: &[Object], deadline: Instant) -> Vec<Error> {
+    let notice_at = Instant::now() + NOTICE_AFTER;
+    let wait = async |object: &Object| {
+        let mut gone = Box::pin(timeout_at(deadline, requests::wait_until_gone(session, object)));
+        let result = match timeout_at(notice_at.max(Instant::now() + Duration::from_secs(1)), &mut gone).await {
+            Ok(result) => result,
+            Err(_) => {
+                if std::io::stderr().is_terminal() {
+                    output::note(notice(object));
+                }
+                gone.await
+            }
+        };
+        match result {
+            Err(_) => Some(requests::timed_out(object)),
+            // The deletion itself has succeeded for a user who may not watch.
+            Ok(result) => {
+                result.err().filter(|error| error::status(error).is_none_or(|status| !matches!(status.code, 403 | 405)))
+            }
+        }
+    };
+    stream::iter(objects).map(wait).buffered(CONCURRENCY).filter_map(std::future::ready).collect().await
+}
+
+fn notice(object: &Object) -> String {
+    let finalizers = meta::finalizers(&object.value).collect::<Vec<_>>().join(", ");
+    let cause = if finalizers.is_empty() { String::new() } else { format!(" (finalizers: {finalizers})") };
+    format!("Waiting for {} to terminate{cause}...", object.reference())
+}

@@ -1,0 +1,144 @@
+//! `kontiki diff`: compares the live objects with the result of a server dry run of `apply`.
+
+use std::{fs, process::ExitCode};
+
+use anyhow::{Context, Result, bail};
+use kontiki_api::object::meta;
+use serde_json::Value;
+use similar::TextDiff;
+
+use super::{
+    apply::{
+        configuration::LAST_APPLIED,
+        writer::{Done, Entry, Method, Options, Writer},
+    },
+    flags::Input,
+};
+use crate::{dry_run::DryRun, output, printers::yaml, session::Session};
+
+/// The end of the help text.
+pub const EXIT_CODES: &str = "Exits with 0 if nothing would change, 1 if something would, and 2 after an error.
+KUBECTL_EXTERNAL_DIFF names a program that compares two directories, instead of the built-in unified diff.";
+const DIFFERENT: u8 = 1;
+
+/// The flags of `diff`.
+#[derive(clap::Args, Debug)]
+pub struct Arguments {
+    #[command(flatten)]
+    input: Input,
+    #[command(flatten)]
+    method: Method,
+    /// Compare metadata.managedFields too
+    #[arg(long)]
+    show_managed_fields: bool,
+    /// Show the values of Secrets instead of masking them
+    #[arg(long)]
+    show_secrets: bool,
+}
+
+/// One object as YAML, before and after.
+struct Pair {
+    file_name: String,
+    live: String,
+    merged: String,
+}
+
+impl Arguments {
+    /// Prints the differences.
+    pub async fn run(self, session: &Session) -> Result<ExitCode> {
+        let options = Options { dry_run: DryRun::Server, validation: self.input.validate, annotates: false, needs_states: true };
+        let mut writer = Writer::new(session, &self.method, options)?;
+        let manifests = self.input.read()?;
+        session.discovery().await?;
+        let mut pairs = Vec::new();
+        for entry in writer.apply(&manifests.iter().collect::<Vec<_>>()).await {
+            match entry {
+                Entry::Done(done) => pairs.push(self.pair(done)),
+                Entry::Failed { error, .. } => return Err(error),
+            }
+        }
+        pairs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
+        if let Some(program) = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty()) {
+            return run_external(&program, &pairs);
+        }
+        pairs.retain(|pair| pair.live != pair.merged);
+        for Pair { file_name, live, merged } in &pairs {
+            let (from, to) = (format!("LIVE/{file_name}"), format!("MERGED/{file_name}"));
+            let lines = TextDiff::from_lines(live.as_str(), merged.as_str());
+            match output::write(&format!("diff -u -N {from} {to}\n{}", lines.unified_diff().header(&from, &to))) {
+                Err(failure) if output::is_closed(&failure) => break,
+                written => written?,
+            }
+        }
+        Ok(if pairs.is_empty() { ExitCode::SUCCESS } else { DIFFERENT.into() })
+    }
+
+    fn pair(&self, done: Done) -> Pair {
+        let (resource, after) = (&done.after.resource, &done.after);
+        let parts = [&resource.api_version().replace('/', "."), &resource.kind, after.namespace(), after.name()];
+        let (file_name, is_secret) = (parts.join("."), resource.is("", "Secret"));
+        let (mut live, mut merged) = (done.before.map(|live| live.value).unwrap_or_default(), done.after.value);
+        if is_secret && !self.show_secrets {
+            mask(&mut live, &mut merged);
+        }
+        let [live, merged] = [live, merged].map(|mut object| {
+            if !self.show_managed_fields {
+                meta::remove(&mut object, "managedFields");
+            }
+            if object.is_null() { String::new() } else { yaml::to_string(&object) }
+        });
+        Pair { file_name, live, merged }
+    }
+}
+
+/// Hides the values of a Secret, and still shows which of them change. The last applied configuration has them too.
+fn mask(live: &mut Value, merged: &mut Value) {
+    let (before, after) = (live["data"].clone(), merged["data"].clone());
+    for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")] {
+        for (key, value) in secret.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
+            *value = if other.get(key).is_some_and(|other| other != value) { changed } else { "***" }.into();
+        }
+        if let Some(recorded) = secret.pointer_mut("/metadata/annotations").and_then(|all| all.get_mut(LAST_APPLIED)) {
+            *recorded = "***".into();
+        }
+    }
+}
+
+/// Writes both states into private directories and runs the user's program on them.
+fn run_external(command: &str, pairs: &[Pair]) -> Result<ExitCode> {
+    let directory = |prefix: &str| {
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        tempfile::Builder::new().prefix(prefix).permissions(private).tempdir().context("create a temporary directory")
+    };
+    let (live, merged) = (directory("LIVE-")?, directory("MERGED-")?);
+    for pair in pairs {
+        for (directory, text) in [(&live, &pair.live), (&merged, &pair.merged)] {
+            fs::write(directory.path().join(pair.file_name.replace('/', "_")), text).context("write a temporary file")?;
+        }
+    }
+    let mut words = command.split_whitespace();
+    let program = words.next().unwrap_or_default();
+    let status = std::process::Command::new(program).args(words).args([live.path(), merged.path()]).status();
+    match status.with_context(|| format!("run {program:?} from KUBECTL_EXTERNAL_DIFF"))?.code().map(u8::try_from) {
+        Some(Ok(code)) => Ok(code.into()),
+        _ => bail!("{program:?} from KUBECTL_EXTERNAL_DIFF was killed"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn no_value_of_a_secret_is_left() {
+        let mut live =
+            json!({"metadata": {"annotations": {LAST_APPLIED: "x"}}, "data": {"same": "x", "changed": "x", "old": "x"}});
+        let mut merged = json!({"data": {"same": "x", "changed": "y", "new": "y"}});
+        mask(&mut live, &mut merged);
+        let data = json!({"same": "***", "changed": "*** (before)", "old": "***"});
+        assert_eq!(live, json!({"metadata": {"annotations": {LAST_APPLIED: "***"}}, "data": data}));
+        assert_eq!(merged, json!({"data": {"same": "***", "changed": "*** (after)", "new": "***"}}));
+    }
+}

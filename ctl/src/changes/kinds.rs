@@ -1,0 +1,56 @@
+//! Finds the resource of a manifest's kind, including kinds that a CRD earlier in the same input defines.
+
+use std::{collections::HashSet, time::Duration};
+
+use anyhow::Result;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::{
+    discovery::Discovery,
+    manifest::Manifest,
+    object::{Object, items, text},
+    session::Session,
+};
+
+/// How long a CRD may take to be established.
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The API versions and kinds that a CRD serves; none for any other object.
+pub fn defined_by(object: &Value) -> impl Iterator<Item = (String, String)> {
+    let spec = if object["kind"] == "CustomResourceDefinition" { &object["spec"] } else { &Value::Null };
+    let served = items(&spec["versions"]).iter().filter(|version| version["served"] == true);
+    served
+        .map(|version| (format!("{}/{}", text(&spec["group"]), text(&version["name"])), text(&spec["names"]["kind"]).to_owned()))
+}
+
+/// The session's discovery, refreshed when a kind is expected to appear.
+#[derive(Default)]
+pub struct Kinds {
+    refreshed: Option<Discovery>,
+    expected: HashSet<(String, String)>,
+}
+
+impl Kinds {
+    /// Records that an object was stored.
+    pub fn stored(&mut self, object: &Value) {
+        self.expected.extend(defined_by(object));
+    }
+
+    /// The object to send for a manifest.
+    pub async fn object(&mut self, session: &Session, manifest: &Manifest) -> Result<Object> {
+        let (api_version, kind) = (manifest.api_version(), manifest.kind());
+        let discovery = self.refreshed.as_ref().unwrap_or(session.discovery().await?);
+        let mut resource = discovery.for_kind(api_version, kind);
+        if resource.is_none() && self.expected.remove(&(api_version.to_owned(), kind.to_owned())) {
+            let (deadline, mut delay) = (Instant::now() + ESTABLISH_TIMEOUT, POLL_INTERVAL);
+            while resource.is_none() && Instant::now() < deadline {
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(Duration::from_secs(1));
+                resource = self.refreshed.insert(Discovery::fetch(&session.client).await?).for_kind(api_version, kind);
+            }
+        }
+        manifest.object(session, &resource.ok_or_else(|| manifest.unknown_kind())?)
+    }
+}

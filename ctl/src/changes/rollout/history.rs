@@ -1,0 +1,106 @@
+//! The revisions of a workload: the ReplicaSets of a Deployment, and the ControllerRevisions of the other kinds.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use kontiki_api::{
+    object::meta,
+    resources::{CONTROLLER_REVISIONS, REPLICA_SETS},
+};
+use kontiki_proto::api::PatchType;
+use serde_json::{Map, Value, json};
+
+use crate::{
+    changes::{apply::configuration::LAST_APPLIED, readiness, requests, three_way::Patch},
+    discovery::ResourceType,
+    object::Object,
+    output,
+    session::Session,
+    table,
+};
+
+const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+/// Annotations that belong to a Deployment or ReplicaSet itself, and not to a revision.
+const OWN_ANNOTATIONS: [&str; 5] = [
+    LAST_APPLIED,
+    readiness::REVISION,
+    "deployment.kubernetes.io/revision-history",
+    "deployment.kubernetes.io/desired-replicas",
+    "deployment.kubernetes.io/max-replicas",
+];
+
+/// Revisions by their number.
+pub type Revisions = BTreeMap<i64, Object>;
+
+/// Lists the revisions that the workload owns.
+pub async fn read(session: &Session, workload: &Object) -> Result<Revisions> {
+    let resource = if workload.resource.kind == "Deployment" { &REPLICA_SETS } else { &CONTROLLER_REVISIONS };
+    let selected = requests::selected(session, workload, &ResourceType::builtin(resource)).await?;
+    let numbered = |found: Object| Some((found.value["revision"].as_i64().or(readiness::revision(&found.value))?, found));
+    Ok(selected.into_iter().filter(|found| requests::is_owned_by(found, workload)).filter_map(numbered).collect())
+}
+
+/// The table of `rollout history`.
+pub fn table(revisions: &Revisions) -> String {
+    if revisions.is_empty() {
+        return "No rollout history found.".to_owned();
+    }
+    let mut text = "REVISION\tCHANGE-CAUSE\n".to_owned();
+    for (number, revision) in revisions {
+        let cause = meta::annotation(&revision.value, CHANGE_CAUSE).filter(|cause| !cause.is_empty());
+        text += &format!("{number}\t{}\n", output::escape_cell(cause.unwrap_or("<none>")));
+    }
+    table::align(&text, 0, 2)
+}
+
+/// The pod template of a revision.
+pub fn template(revision: &Object) -> Value {
+    let holder = revision.value.get("data").unwrap_or(&revision.value);
+    let mut template = holder["spec"]["template"].as_object().cloned().unwrap_or_default();
+    template.remove("$patch");
+    template.into()
+}
+
+/// The pod template as `rollout history --revision` shows it.
+pub fn annotated_template(revision: &Object) -> Value {
+    let mut template = template(revision);
+    if let Some(cause) = meta::annotation(&revision.value, CHANGE_CAUSE).filter(|_| revision.resource.kind == "ReplicaSet") {
+        template["metadata"]["annotations"][CHANGE_CAUSE] = cause.into();
+    }
+    template
+}
+
+/// The revision with a number, or for 0 the one before the latest.
+pub fn target<'a>(revisions: &'a Revisions, number: i64, workload: &Object) -> Result<&'a Object> {
+    match (number, workload.resource.kind.as_str()) {
+        (0, "Deployment") => revisions
+            .values()
+            .nth_back(1)
+            .with_context(|| format!("no rollout history found for deployment {:?}", workload.name())),
+        (0, _) => revisions.values().nth_back(1).context("no last revision to roll back to"),
+        _ => revisions.get(&number).with_context(|| format!("unable to find specified revision {number} in history")),
+    }
+}
+
+/// The patch that returns a workload to a revision; `None` if it has that template.
+pub fn rollback_patch(workload: &Value, revision: &Object) -> Option<Patch> {
+    let mut template = template(revision);
+    if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
+        labels.remove("pod-template-hash");
+    }
+    if template == workload["spec"]["template"] {
+        return None;
+    }
+    let mut operations = vec![json!({"op": "replace", "path": "/spec/template", "value": template})];
+    if workload["kind"] == "Deployment" {
+        let annotations = |object: &Value, are_own: bool| -> Map<String, Value> {
+            let mut annotations = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+            // Settings of the Deployment controller and its marks on ReplicaSets are not part of a revision either.
+            annotations.retain(|key, _| (OWN_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/")) == are_own);
+            annotations
+        };
+        let annotations: Map<_, _> = annotations(workload, true).into_iter().chain(annotations(&revision.value, false)).collect();
+        operations.push(json!({"op": "add", "path": "/metadata/annotations", "value": annotations}));
+    }
+    Some(Patch { type_: PatchType::JsonPatch, body: operations.into() })
+}

@@ -1,0 +1,183 @@
+//! `kontiki rollout`: the status, history, undo and restart of Deployments, StatefulSets and DaemonSets.
+
+mod history;
+mod status;
+
+use std::{process::ExitCode, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use clap::ArgAction;
+use jiff::Zoned;
+use kontiki_api::object::text;
+use kontiki_proto::api::PatchType;
+use serde_json::{Value, json};
+
+use super::{
+    flags::{Scope, Selection},
+    report::Reporter,
+    requests,
+    three_way::Patch,
+};
+use crate::{
+    describe,
+    dry_run::{DryRun, DryRunFlag},
+    duration,
+    object::Object,
+    output,
+    printers::OutputFlags,
+    session::Session,
+};
+
+const FIELD_MANAGER: &str = "kubectl-rollout";
+const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+
+/// A subcommand of `rollout`.
+#[derive(clap::Subcommand, Debug)]
+pub enum Command {
+    /// Wait until the rollout is complete; fail if it exceeds its deadline or is rolled back
+    Status {
+        #[command(flatten)]
+        selection: Selection,
+        /// Wait for the end of the rollout instead of printing its current state
+        #[arg(short, long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+        #[arg(default_value = "true", default_missing_value = "true", hide_possible_values = true)]
+        watch: bool,
+        /// Fail if the Deployment has another revision; 0 follows the latest
+        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+        revision: u32,
+        /// How long to wait for each workload; 0 means without limit
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "0")]
+        timeout: Duration,
+    },
+    /// List the revisions
+    History {
+        #[command(flatten)]
+        selection: Selection,
+        /// Show the pod template of this revision
+        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+        revision: u32,
+        #[command(flatten)]
+        output: OutputFlags,
+    },
+    /// Return to the pod template of an earlier revision
+    Undo {
+        #[command(flatten)]
+        selection: Selection,
+        /// The revision to return to; 0 means the previous one
+        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+        to_revision: u32,
+        #[command(flatten)]
+        dry_run: DryRunFlag,
+        #[command(flatten)]
+        output: OutputFlags,
+    },
+    /// Replace all pods by a rollout
+    Restart {
+        #[command(flatten)]
+        selection: Selection,
+        /// Name of the manager that owns the written field
+        #[arg(long, value_name = "NAME", default_value = FIELD_MANAGER)]
+        field_manager: String,
+        #[command(flatten)]
+        output: OutputFlags,
+    },
+}
+
+impl Command {
+    /// Runs the subcommand for each workload, and continues after one that fails.
+    pub async fn run(self, session: &Session) -> Result<ExitCode> {
+        let (selection, flags, dry_run) = match &self {
+            Self::Status { selection, .. } => (selection, &OutputFlags::default(), DryRun::None),
+            Self::History { selection, output, .. } | Self::Restart { selection, output, .. } => {
+                (selection, output, DryRun::None)
+            }
+            Self::Undo { selection, output, dry_run, .. } => (selection, output, dry_run.mode),
+        };
+        let mut reporter = Reporter::new(flags, dry_run)?;
+        let (objects, mut errors) = selection.objects(session, &Scope { all: true, ..Scope::default() }).await?;
+        if objects.is_empty() && errors.is_empty() {
+            output::note(format_args!("No resources found in {} namespace.", session.namespace));
+        }
+        for object in &objects {
+            errors.extend(self.run_one(session, object, &mut reporter).await.err());
+        }
+        Ok(reporter.finish(errors))
+    }
+
+    async fn run_one(&self, session: &Session, object: &Object, reporter: &mut Reporter) -> Result<()> {
+        let has_rollouts = ["Deployment", "StatefulSet", "DaemonSet"].iter().any(|kind| object.resource.is("apps", kind));
+        ensure!(has_rollouts, "{} has no rollouts: only Deployments, StatefulSets and DaemonSets do", object.reference());
+        match self {
+            Self::Status { watch, revision, timeout, .. } => {
+                let timeout = if timeout.is_zero() { Duration::MAX } else { *timeout };
+                let followed = tokio::time::timeout(timeout, follow(session, object, *watch, (*revision).into())).await;
+                followed.ok().context("timed out waiting for the condition")?
+            }
+            Self::History { revision, output, .. } => {
+                let mut revisions = history::read(session, object).await?;
+                if *revision > 0 {
+                    revisions.retain(|number, _| *number == i64::from(*revision));
+                    ensure!(!revisions.is_empty(), "unable to find the specified revision");
+                }
+                match revisions.values().next().filter(|_| *revision > 0) {
+                    _ if output.output.is_some() => revisions.values().for_each(|found| reporter.report(found, "")),
+                    Some(found) => {
+                        let template = describe::pod_template(&history::annotated_template(found));
+                        reporter.report(object, &format!("with revision #{revision}\n{template}"));
+                    }
+                    None => reporter.report(object, &format!("\n{}", history::table(&revisions))),
+                }
+                Ok(())
+            }
+            Self::Undo { to_revision, dry_run, .. } => undo(session, object, (*to_revision).into(), dry_run.mode, reporter).await,
+            Self::Restart { field_manager, .. } => {
+                reporter.report(&restart(session, object, field_manager).await?, "restarted");
+                Ok(())
+            }
+        }
+    }
+}
+
+async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64) -> Result<()> {
+    let mut last = String::new();
+    let check = |live: Option<Value>| {
+        let (line, is_done) = status::describe(&live.context("object has been deleted")?, revision)?;
+        if line != last {
+            // A reader that has exited must not turn a failed rollout into a success.
+            output::line(&line).or_else(|failure| if output::is_closed(&failure) { Ok(()) } else { Err(failure) })?;
+            last = line;
+        }
+        Ok((is_done || !watch).then_some(()))
+    };
+    requests::watch_until(session, workload, check).await
+}
+
+async fn undo(session: &Session, workload: &Object, to_revision: i64, dry_run: DryRun, reporter: &mut Reporter) -> Result<()> {
+    let revisions = history::read(session, workload).await?;
+    let target = history::target(&revisions, to_revision, workload)?;
+    if dry_run == DryRun::Client {
+        reporter.report(workload, &format!("will roll back to {}", describe::pod_template(&history::template(target))));
+        return Ok(());
+    }
+    ensure!(workload.value["spec"]["paused"] != true, "you cannot rollback a paused deployment; resume it first and try again");
+    match history::rollback_patch(&workload.value, target) {
+        Some(patch) => {
+            let response = requests::patch(session, workload, "", &patch, dry_run.options(FIELD_MANAGER)).await;
+            reporter.report(&requests::decode(workload, &response?)?, "rolled back");
+        }
+        None => reporter.report(workload, &format!("skipped rollback (current template already matches revision {to_revision})")),
+    }
+    Ok(())
+}
+
+async fn restart(session: &Session, workload: &Object, field_manager: &str) -> Result<Object> {
+    ensure!(workload.value["spec"]["paused"] != true, "can't restart paused {}; resume it first", workload.reference());
+    let now = Zoned::now();
+    let last = text(&workload.value["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT], "");
+    // The value must differ from that of a restart in the same second.
+    let is_recent = last.parse::<jiff::Timestamp>().is_ok_and(|last| last.as_second() == now.timestamp().as_second());
+    let time = if is_recent { now.timestamp().to_string() } else { now.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string() };
+    let body = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: time}}}}});
+    let patch = Patch { type_: PatchType::MergePatch, body };
+    requests::decode(workload, &requests::patch(session, workload, "", &patch, DryRun::None.options(field_manager)).await?)
+}

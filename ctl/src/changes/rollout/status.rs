@@ -1,0 +1,86 @@
+//! The lines of `rollout status`, as kubectl words them. Pure.
+
+use anyhow::{Result, bail, ensure};
+use kontiki_api::object::{field, meta, text};
+use serde_json::Value;
+
+use crate::changes::readiness::{self, count, is_observed};
+
+/// The current line, and whether the rollout is complete. `revision` is 0 or the revision that a Deployment must have.
+pub fn describe(workload: &Value, revision: i64) -> Result<(String, bool)> {
+    let kind = text(workload, "/kind");
+    if kind == "Deployment" {
+        return deployment(workload, revision);
+    }
+    ensure!(revision == 0, "--revision is only available for Deployments");
+    let is_rolling = field(workload, "spec.updateStrategy.type") == "RollingUpdate";
+    ensure!(is_rolling, "rollout status is only available for RollingUpdate strategy type");
+    Ok(if kind == "DaemonSet" { daemon_set(workload) } else { stateful_set(workload) })
+}
+
+fn deployment(deployment: &Value, revision: i64) -> Result<(String, bool)> {
+    let name = meta::name(deployment);
+    if !is_observed(deployment) {
+        return Ok(("Waiting for deployment spec update to be observed...".to_owned(), false));
+    }
+    if let Some(message) = readiness::rollback_message(deployment) {
+        bail!("deployment {name:?} failed: {message}");
+    }
+    let running = readiness::revision(deployment).unwrap_or(0);
+    ensure!(
+        revision == 0 || revision == running,
+        "desired revision ({revision}) is different from the running revision ({running})"
+    );
+    ensure!(!readiness::exceeded_deadline(deployment), "deployment {name:?} exceeded its progress deadline");
+    let [desired, all, updated, available] =
+        ["spec.replicas", "status.replicas", "status.updatedReplicas", "status.availableReplicas"]
+            .map(|path| count(deployment, path));
+    let state = if updated < desired {
+        format!("{updated} out of {desired} new replicas have been updated")
+    } else if all > updated {
+        format!("{} old replicas are pending termination", all - updated)
+    } else if available < updated {
+        format!("{available} of {updated} updated replicas are available")
+    } else {
+        return Ok((format!("deployment {name:?} successfully rolled out"), true));
+    };
+    Ok((format!("Waiting for deployment {name:?} rollout to finish: {state}..."), false))
+}
+
+fn daemon_set(set: &Value) -> (String, bool) {
+    let name = meta::name(set);
+    let [desired, updated, available] =
+        ["status.desiredNumberScheduled", "status.updatedNumberScheduled", "status.numberAvailable"].map(|path| count(set, path));
+    let state = if !is_observed(set) {
+        return ("Waiting for daemon set spec update to be observed...".to_owned(), false);
+    } else if updated < desired {
+        format!("{updated} out of {desired} new pods have been updated")
+    } else if available < desired {
+        format!("{available} of {desired} updated pods are available")
+    } else {
+        return (format!("daemon set {name:?} successfully rolled out"), true);
+    };
+    (format!("Waiting for daemon set {name:?} rollout to finish: {state}..."), false)
+}
+
+fn stateful_set(set: &Value) -> (String, bool) {
+    let [desired, ready, updated, current] =
+        ["spec.replicas", "status.readyReplicas", "status.updatedReplicas", "status.currentReplicas"]
+            .map(|path| count(set, path));
+    let required = desired - count(set, "spec.updateStrategy.rollingUpdate.partition");
+    let is_partitioned = field(set, "spec.updateStrategy.rollingUpdate").is_object();
+    let revision = text(set, "/status/updateRevision");
+    if !is_observed(set) {
+        ("Waiting for statefulset spec update to be observed...".to_owned(), false)
+    } else if ready < desired {
+        (format!("Waiting for {} pods to be ready...", desired - ready), false)
+    } else if is_partitioned && updated < required {
+        (format!("Waiting for partitioned roll out to finish: {updated} out of {required} new pods have been updated..."), false)
+    } else if is_partitioned {
+        (format!("partitioned roll out complete: {updated} new pods have been updated..."), true)
+    } else if revision != text(set, "/status/currentRevision") {
+        (format!("waiting for statefulset rolling update to complete {updated} pods at revision {revision}..."), false)
+    } else {
+        (format!("statefulset rolling update complete {current} pods at revision {revision}..."), true)
+    }
+}
