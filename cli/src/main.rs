@@ -7,6 +7,7 @@ mod code_pages;
 mod commands;
 mod config_file;
 mod flags;
+mod help;
 #[cfg(test)]
 mod reference;
 
@@ -91,6 +92,11 @@ impl Command {
     }
 }
 
+/// All subcommands: those of [`Cli`] and the client commands.
+fn program() -> clap::Command {
+    help::group_commands(kontiki_ctl::add_commands(Cli::command()))
+}
+
 fn main() -> ExitCode {
     // A process inherits what its parent holds back: a node's init reads SIGTERM in its own way, and its parts would never hear it.
     if let Err(error) = SigSet::empty().thread_set_mask() {
@@ -108,11 +114,22 @@ fn main() -> ExitCode {
         let arguments: Vec<String> = std::env::args().skip(1).collect();
         return commands::store::start(&arguments, true).unwrap_or_else(|error| fail(&error));
     }
-    let arguments = match config_file::expand(std::env::args_os().collect()) {
+    if kontiki_ctl::completion::respond(program) {
+        return ExitCode::SUCCESS;
+    }
+    let mut arguments: Vec<_> = std::env::args_os().collect();
+    kontiki_ctl::arguments::move_subcommand_first(&mut arguments);
+    match arguments.get(1).and_then(|name| name.to_str()) {
+        // A client command takes milliseconds, so it does not build the parser of the servers' flags.
+        Some(name) if kontiki_ctl::is_command(name) => return kontiki_ctl::main(arguments),
+        Some("logs") => arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments),
+        _ => {}
+    }
+    let arguments = match config_file::expand(arguments) {
         Ok(arguments) => arguments,
         Err(error) => return fail(&error),
     };
-    let matches = Cli::command().get_matches_from(arguments);
+    let matches = program().get_matches_from(arguments);
     let given = || config_file::FlagValues::new(&Cli::command(), &matches);
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     if command.is_daemon() {
@@ -131,9 +148,7 @@ fn main() -> ExitCode {
         Command::Status(arguments) => commands::status::run(&arguments, &given()),
         Command::Logs(arguments) => commands::logs::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Completion { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "kontiki", &mut script);
-            output::write(&script).map(|()| ExitCode::SUCCESS)
+            kontiki_ctl::completion::script(shell).and_then(output::write).map(|()| ExitCode::SUCCESS)
         }
         Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
@@ -184,7 +199,7 @@ mod tests {
 
     #[test]
     fn what_is_told_of_a_flag_fits_into_a_terminal() {
-        for command in Cli::command().get_subcommands_mut() {
+        for command in program().get_subcommands_mut() {
             let help = command.render_help().to_string();
             let margin = |line: &str| line.len() - line.trim_start().len();
             let narrow = help.lines().find(|line| margin(line) > 50);

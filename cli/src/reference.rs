@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Args, Command};
+use kontiki_ctl::{CONNECTION_HEADING, Connection};
 
 use crate::{
-    Cli,
     commands::{apiserver, store},
     flags::{Support, Table},
 };
@@ -96,9 +96,18 @@ fn command_sections(path: &str, command: &Command) -> String {
     text
 }
 
+/// The flags that all client commands share.
+fn connection_section() -> String {
+    let rows: String = Connection::augment_args(Command::new("")).get_arguments().map(argument_row).collect();
+    let introduction = "Every [client command](cli.md) also takes these flags, before or after its name.";
+    format!("\n## {CONNECTION_HEADING}\n\n{introduction}\n\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}")
+}
+
 #[test]
 fn the_configuration_reference_is_current() {
-    let mut page = INTRODUCTION.to_owned() + &command_sections("kontiki", &Cli::command());
+    let hide_shared = |flag: Arg| if flag.get_help_heading() == Some(CONNECTION_HEADING) { flag.hide(true) } else { flag };
+    let program = crate::program().mut_subcommands(|command| command.mut_args(hide_shared));
+    let mut page = INTRODUCTION.to_owned() + &connection_section() + &command_sections("kontiki", &program);
     for (name, table) in [("gateway", &store::gateway::TABLE), ("grpc-proxy", &store::grpc_proxy::TABLE)] {
         page += &format!("\n## kontiki store {name} start\n{}", table_sections(table));
     }

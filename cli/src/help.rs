@@ -1,0 +1,46 @@
+//! The top-level `--help`, which lists the subcommands in groups. clap itself has only one list.
+
+use clap::Command;
+
+const CLUSTER: &str = "up down list status cluster-info version api-resources server agent node cordon uncordon drain";
+const WORKLOADS: &str = "get describe apply create diff delete logs exec port-forward scale rollout wait events top image";
+
+/// Replaces the list of subcommands. Operations are all commands that are in no other group.
+pub fn group_commands(program: Command) -> Command {
+    let visible = || program.get_subcommands().filter(|command| !command.is_hide_set());
+    let named = |names: &str| -> Vec<&Command> { names.split(' ').filter_map(|name| program.find_subcommand(name)).collect() };
+    let is_operation =
+        |command: &&Command| !CLUSTER.split(' ').chain(WORKLOADS.split(' ')).any(|name| name == command.get_name());
+    let groups =
+        [("Cluster", named(CLUSTER)), ("Workloads", named(WORKLOADS)), ("Operations", visible().filter(is_operation).collect())];
+    let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, commands) in groups {
+        template += &format!("\n{header}{title}:{header:#}\n");
+        for command in commands {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            template += &format!("  {literal}{:width$}{literal:#}  {about}\n", command.get_name());
+        }
+    }
+    template += &format!("\n{header}Options:{header:#}\n{{options}}\n\nRun `kontiki help COMMAND` for the flags of a command.");
+    program.help_template(template)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_visible_command_is_listed_once() {
+        let program = crate::program();
+        let help = program.clone().render_help().to_string();
+        for command in program.get_subcommands() {
+            let lines = help.lines().filter(|line| line.starts_with(&format!("  {} ", command.get_name())));
+            assert_eq!(lines.count(), usize::from(!command.is_hide_set()), "{}", command.get_name());
+        }
+        for name in CLUSTER.split(' ').chain(WORKLOADS.split(' ')) {
+            assert!(program.find_subcommand(name).is_some(), "{name}");
+        }
+    }
+}
