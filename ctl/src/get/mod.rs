@@ -15,7 +15,9 @@ use self::{
     sort::SortBy,
 };
 use crate::{
-    completion, error, output,
+    completion, error,
+    manifest::Files,
+    output,
     printers::{OutputFlags, Printer},
     session::{CONCURRENT_READS, Session},
     targets::{Query, Target},
@@ -29,6 +31,8 @@ pub struct Arguments {
     /// TYPE[,TYPE...] [NAME...] or TYPE/NAME...; a type is a resource, its short name, or a category such as `all`
     #[arg(value_name = "OBJECT", add = completion::objects())]
     objects: Vec<String>,
+    #[command(flatten)]
+    files: Files,
     /// List the objects of all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
@@ -110,6 +114,14 @@ impl Arguments {
 impl Get<'_> {
     async fn targets(&self) -> Result<Vec<Target>> {
         let arguments = self.arguments;
+        if !arguments.files.is_empty() {
+            let has_selector = arguments.selector.is_some() || arguments.field_selector.is_some();
+            ensure!(
+                arguments.objects.is_empty() && !has_selector,
+                "--filename cannot be used with object arguments or selectors"
+            );
+            return arguments.files.targets(self.session).await;
+        }
         ensure!(
             !arguments.objects.is_empty(),
             "You must specify the type of resource to get. Use \"kontiki api-resources\" for a complete list of supported resources."
@@ -135,7 +147,8 @@ impl Get<'_> {
         if let Some(sort_by) = &self.sort_by {
             sort_by.sort_objects(&mut objects)?;
         }
-        let is_single = matches!(targets, [Target { name: Some(_), .. }]);
+        let is_single =
+            matches!(targets, [Target { name: Some(_), .. }]) && !self.arguments.files.filename.iter().any(|path| path.is_dir());
         if !objects.is_empty() || !(is_single || self.arguments.ignore_not_found) {
             if is_single { printer.print_all(objects)? } else { printer.print_list(objects)? }
         }
@@ -154,14 +167,20 @@ impl Get<'_> {
             }
         }
         let (show_kind, mut has_printed) = (tables.len() > 1, false);
-        for (target, mut table) in tables.into_iter().filter(|(_, table)| !table.rows.is_empty()) {
+        let mut is_namespaced = false;
+        for (target, mut table) in tables {
+            // As in kubectl, a cluster-scoped resource that follows a namespaced one gets an empty namespace column.
+            is_namespaced |= target.resource.namespaced;
+            if table.rows.is_empty() {
+                continue;
+            }
             if let Some(sort_by) = &self.sort_by {
                 sort_by.sort_rows(&mut table.rows)?;
             }
             if std::mem::replace(&mut has_printed, true) && !self.arguments.layout.no_headers {
                 output::line("")?;
             }
-            self.row_printer(target, show_kind).print(table, None)?;
+            self.row_printer(target, show_kind, is_namespaced).print(table, None)?;
         }
         if !has_printed && errors.is_empty() && !self.arguments.ignore_not_found {
             if !self.arguments.all_namespaces && targets.iter().all(|target| target.resource.namespaced) {
@@ -173,10 +192,10 @@ impl Get<'_> {
         Ok(errors)
     }
 
-    fn row_printer(&self, target: &Target, show_kind: bool) -> RowPrinter<'_> {
+    fn row_printer(&self, target: &Target, show_kind: bool, is_namespaced: bool) -> RowPrinter<'_> {
         let Arguments { layout, all_namespaces, .. } = self.arguments;
         let kind = (show_kind || layout.show_kind).then(|| target.resource.qualified_kind());
-        RowPrinter::new(layout, self.arguments.is_wide(), *all_namespaces && target.resource.namespaced, kind)
+        RowPrinter::new(layout, self.arguments.is_wide(), *all_namespaces && is_namespaced, kind)
     }
 
     /// Reads all pages, with as little of each object as the output needs.

@@ -25,7 +25,7 @@ impl Get<'_> {
     }
 
     async fn watch_table(&self, target: &Target) -> Result<()> {
-        let mut printer = self.row_printer(target, false);
+        let mut printer = self.row_printer(target, false, target.resource.namespaced);
         let mut print = |table, event: &str| printer.print(table, self.arguments.output_watch_events.then_some(event));
         let mut table = self.table(target).await?;
         let start = Start::new(target, table.resource_version.clone());
