@@ -93,14 +93,20 @@ impl Client {
         self.shared.config.servers.first().map_or("", String::as_str)
     }
 
-    /// Reads the endpoints of the `default/kubernetes` Service, and returns the URLs of all servers in the order of failover.
+    /// Reads the endpoints of the `default/kubernetes` Service into [`Client::servers`].
     ///
     /// With [`Config::discover_servers`], the client does this itself a second after its first call, and then every minute.
-    pub async fn discover_servers(&self) -> Result<Vec<String>, Error> {
+    pub async fn discover_servers(&self) -> Result<(), Error> {
         let resource = Some(resource("discovery.k8s.io/v1", "endpointslices", "default"));
         let slice = self.get(proto::GetRequest { resource, name: "kubernetes".to_owned(), ..Default::default() }).await?;
         self.shared.failover.set_discovered(&from_object(&slice)?);
-        Ok(self.shared.failover.urls())
+        Ok(())
+    }
+
+    /// URLs of the configured and discovered servers, in the order of failover.
+    #[must_use]
+    pub fn servers(&self) -> Vec<String> {
+        self.shared.failover.urls()
     }
 
     pub(super) async fn unary<Q, R>(&self, path: &'static str, access: Access, message: Q) -> Result<R, Error>

@@ -22,7 +22,8 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 pub struct Config {
     /// URLs of the API servers, in order of preference.
     pub servers: Vec<String>,
-    /// Also fail over to the endpoints of the `default/kubernetes` Service, if the user may read them. Default: true.
+    /// Also fail over to the endpoints of the `default/kubernetes` Service, if the user may read them.
+    /// Default: true, unless the kubeconfig's server is a loopback address.
     pub discover_servers: bool,
     /// The CA certificates that verify the servers; if empty, those of this machine.
     pub ca_pem: String,

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki_api::kubeconfig::{Cluster, User};
+use kontiki_api::kubeconfig::{self, Cluster, User};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -75,7 +75,7 @@ fn parse(bytes: &[u8]) -> Result<Value, String> {
     let mut yaml = serde_norway::Value::deserialize(document).map_err(|error| error.to_string())?;
     yaml.apply_merge().map_err(|error| error.to_string())?;
     let mut content = serde_json::to_value(yaml).map_err(|error| error.to_string())?;
-    remove_nulls(&mut content);
+    normalize(&mut content);
     if content.is_object() || content.is_null() { Ok(content) } else { Err("the document is not a map".to_owned()) }
 }
 
@@ -91,14 +91,19 @@ fn decode_text(bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// kubectl writes some empty fields as null.
-fn remove_nulls(value: &mut Value) {
+/// Removes nulls, which kubectl writes for some empty fields, and the line breaks that `base64` puts into long data.
+fn normalize(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
+            for (name, field) in fields {
+                match field {
+                    Value::String(data) if name.ends_with("-data") => data.retain(|character| !character.is_whitespace()),
+                    other => normalize(other),
+                }
+            }
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Array(items) => items.iter_mut().for_each(normalize),
         _ => {}
     }
 }
@@ -135,8 +140,11 @@ impl Entry<'_> {
         self.file.parent().unwrap_or(Path::new("")).join(path)
     }
 
-    fn pem(&self, field: &str, read: Result<Option<Vec<u8>>, kontiki_api::kubeconfig::Error>) -> Result<Option<String>, Error> {
-        let bytes = read.map_err(|error| self.invalid(format!("{field}: {error}")))?;
+    fn pem(&self, field: &str, read: Result<Option<Vec<u8>>, kubeconfig::Error>) -> Result<Option<String>, Error> {
+        let bytes = read.map_err(|error| match error {
+            kubeconfig::Error::Base64(_) => self.invalid(format!("{field}-data is not valid base64")),
+            error => self.invalid(format!("{field}: {error}")),
+        })?;
         bytes.map(|bytes| decode_text(&bytes).ok_or_else(|| self.invalid(format!("{field} is not PEM")))).transpose()
     }
 }
@@ -147,6 +155,9 @@ fn set_cluster(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
     let read = |path: &Path| std::fs::read(entry.resolve(path));
     config.ca_pem = entry.pem("certificate-authority", cluster.ca_certificates(&read))?.unwrap_or_default();
     config.tls_server_name = cluster.tls_server_name;
+    // A loopback address is a local cluster or a tunnel, whose servers cannot be reached directly.
+    config.discover_servers =
+        !["https://127.", "https://localhost:", "https://[::1]"].iter().any(|url| cluster.server.starts_with(url));
     config.servers = vec![cluster.server];
     Ok(())
 }
