@@ -16,7 +16,7 @@ WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTF
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test setup-vm build up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint fmt docs
+.PHONY: setup setup-test setup-vm build up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint lint-python fmt docs
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
@@ -60,6 +60,8 @@ simulate: setup
 	$(SIMULATION) $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
 
 end-to-end: build
+	@tools/client-tools.sh >/dev/null
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples
 	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
 # The release binary in a stock Debian virtual machine. DEBIAN=13 chooses the release; ARGS= passes options to tools/test-vm.sh.
@@ -88,13 +90,18 @@ bench-chaos: build
 chaos: build
 	@$(CLUSTERS) KONTIKI_CHAOS=1 SEED=$(SEED) SCENARIO=$(SCENARIO) $(TESTS) --test long_chaos -- --nocapture
 
-lint: setup-test
+lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/test-vm.sh tools/vm/*.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(TESTS) --quiet --test repository
+
+lint-python: setup-test
+	tools="$$(tools/client-tools.sh)" && export PYTHONPATH="$$tools" && cd clients/python && python3 hatch_build.py && \
+	  "$$tools/bin/ruff" check --no-cache && "$$tools/bin/ruff" format --no-cache --check && \
+	  python3 -m mypy --cache-dir="$(TARGET)/mypy"
 
 # Regenerates docs/configuration.md from the flag definitions.
 docs: setup

@@ -17,6 +17,8 @@ need ip iproute2
 ls /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 || packages+=(libclang-dev)
 command -v clang++ >/dev/null 2>&1 || ls /usr/bin/clang++-[0-9]* >/dev/null 2>&1 || packages+=(clang)
 [ "$wanted" != test ] || { need shellcheck shellcheck; need iptables iptables; need xz xz-utils; }
+[ "$wanted" != test ] || { need curl curl; need unzip unzip; need zstd zstd; }
+[ "$wanted" != test ] || python3 -m pip --version >/dev/null 2>&1 || packages+=(python3-pip)
 # The virtual machine test runs only as root on x86-64.
 if [ "$wanted" != build ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
   need qemu-system-x86_64 qemu-system-x86
