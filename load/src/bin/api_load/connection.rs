@@ -5,17 +5,19 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use http::Uri;
 use kontiki_client::https::HttpsConfig;
-use kontiki_load::http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, Call, Http2};
+use kontiki_load::http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, Call, Http2, Name};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::grpc;
 
 /// Bytes of a refusal that are shown.
 const SHOWN_MAX: usize = 500;
 
 /// How an answer that is compressed with gzip begins.
 const GZIP: &[u8] = &[0x1f, 0x8b];
-/// How others do: JSON, protobuf, and the length of an event in protobuf.
+/// How others do: JSON, protobuf, and the length of an event in protobuf or the first byte of a gRPC message.
 const BEGINNINGS: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
 /// How a Status does, in JSON and in protobuf.
 const REFUSALS: [&[u8]; 2] = [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
@@ -68,7 +70,7 @@ impl Connection {
     /// for a head: the answer begins.
     pub async fn read(&mut self, request: &Request, mut look: impl FnMut(&[u8]) -> bool) -> Result<()> {
         let Request { method, path, media, body, accept, is_compressed } = request;
-        let mut headers = vec![(ACCEPT, *accept)];
+        let mut headers = vec![if *media == grpc::MEDIA_TYPE { (Name::Text("te"), "trailers") } else { (ACCEPT, *accept) }];
         headers.extend((!body.is_empty()).then_some((CONTENT_TYPE, *media)));
         headers.extend(is_compressed.then_some((ACCEPT_ENCODING, "gzip")));
         self.0.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;

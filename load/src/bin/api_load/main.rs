@@ -6,12 +6,15 @@
 //! objects created beforehand; `watch` opens 200 watches and writes 500 objects. Each workload prints one line: the rate per
 //! second, and the median and 99th percentile latency.
 //!
+//! The further prefix `grpc-`, as in `grpc-get` or `grpc-pod-create`, runs `create`, `get` or `watch` over Kontiki's gRPC API.
+//!
 //! `crowd-` followed by `named`, `labelled`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` runs only on request: it
 //! fills the server with the objects of a large cluster and leaves them there (`crowd.rs`).
 
 mod connection;
 mod crowd;
 mod event_ages;
+mod grpc;
 mod subject;
 mod workloads;
 
@@ -42,33 +45,45 @@ const ESTABLISHING: Duration = Duration::from_secs(6);
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [kubeconfig, clients, seconds, wanted @ ..] = arguments.as_slice() else {
-        anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[pod-|custom-]{} ...]", WORKLOADS.join("|"));
+        anyhow::bail!("usage: api_load KUBECONFIG CLIENTS SECONDS [[grpc-][pod-|custom-]{} ...]", WORKLOADS.join("|"));
     };
     let of_crowd = |word: &str| crowd::WORKLOADS.into_iter().find(|work| word == format!("{CROWD}-{work}"));
     let is_known = |word: &str| {
-        let mut works = Subject::ALL.iter().filter_map(|subject| word.strip_prefix(subject.prefix()));
-        works.any(|work| WORKLOADS.contains(&work)) || of_crowd(word).is_some()
+        let (rest, known) = word.strip_prefix(grpc::PREFIX).map_or((word, &WORKLOADS[..]), |rest| (rest, &grpc::WORKLOADS[..]));
+        let mut works = Subject::ALL.iter().filter_map(|subject| rest.strip_prefix(subject.prefix()));
+        works.any(|work| known.contains(&work)) || of_crowd(word).is_some()
     };
     if let Some(unknown) = wanted.iter().find(|word| !is_known(word)) {
         let (works, crowd) = (WORKLOADS.join(", "), crowd::WORKLOADS.join(", "));
-        anyhow::bail!("unknown workload {unknown}; expected {works} (optional prefix pod- or custom-), or crowd- with {crowd}");
+        anyhow::bail!(
+            "unknown workload {unknown}; expected {works} (optional prefix pod- or custom-; create, get and watch also \
+             after grpc-), or crowd- with {crowd}"
+        );
     }
     let config = configuration(kubeconfig)?;
     let (clients, duration) = (clients.parse().context("CLIENTS")?, Duration::from_secs(seconds.parse().context("SECONDS")?));
     let admin = Client::https(config.clone(), "load")?;
     for work in wanted.iter().filter_map(|word| of_crowd(word)) {
         crowd::gather(&admin).await?;
-        let run = Run { config: config.clone(), namespace: CROWD.into(), subject: Subject::ConfigMap, clients, duration };
+        let run = Run {
+            config: config.clone(),
+            namespace: CROWD.into(),
+            subject: Subject::ConfigMap,
+            is_grpc: false,
+            clients,
+            duration,
+        };
         crowd::measure(&Arc::new(run), work).await?;
     }
-    for subject in Subject::ALL {
-        let is_wanted = |work: &&str| wanted.is_empty() || wanted.contains(&format!("{}{work}", subject.prefix()));
+    for (subject, is_grpc) in Subject::ALL.into_iter().flat_map(|subject| [(subject, false), (subject, true)]) {
+        let mut run = Run { config: config.clone(), namespace: String::new(), subject, is_grpc, clients, duration };
+        let is_wanted = |work: &&str| wanted.is_empty() && !is_grpc || wanted.contains(&format!("{}{work}", run.prefix()));
         let works: Vec<&str> = WORKLOADS.into_iter().filter(is_wanted).collect();
         if works.is_empty() {
             continue;
         }
-        let namespace = format!("{}load-{}", subject.prefix(), std::process::id());
-        let run = Arc::new(Run { config: config.clone(), namespace, subject, clients, duration });
+        run.namespace = format!("{}load-{}", run.prefix(), std::process::id());
+        let run = Arc::new(run);
         prepare(&run, &admin).await?;
         let outcome = run.all(&works).await;
         // The figures are good all the same.

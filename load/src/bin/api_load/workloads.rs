@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use crate::{
     connection::{Connection, Request},
     event_ages::EventAges,
+    grpc,
     subject::{self, JSON, Subject, Template},
 };
 
@@ -43,6 +44,8 @@ pub struct Run {
     pub namespace: String,
     /// What they are.
     pub subject: Subject,
+    /// Whether the requests of [`grpc::WORKLOADS`] use gRPC instead of REST.
+    pub is_grpc: bool,
     /// How many ask at the same time, each over a connection of its own.
     pub clients: usize,
     /// How long each piece of work goes on.
@@ -54,7 +57,7 @@ impl Run {
     pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
         let mut has_objects = false;
         for work in works {
-            let name = &format!("{}{work}", self.subject.prefix());
+            let name = &format!("{}{work}", self.prefix());
             if !matches!(*work, "create" | "watch") && !std::mem::replace(&mut has_objects, true) {
                 self.create_in_sequence("present").await?;
             }
@@ -65,7 +68,7 @@ impl Run {
                         move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
                     self.measure(name, create).await?;
                 }
-                "get" => self.measure(name, |run, worker, number| run.read(run.path_of_some(worker, number))).await?,
+                "get" => self.measure(name, Self::get).await?,
                 "patch" => self.measure(name, Self::patch).await?,
                 "apply" => self.measure(name, Self::apply).await?,
                 "list" => self.measure(name, |run, _, _| run.list()).await?,
@@ -76,6 +79,11 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// The prefix of its workloads' names.
+    pub fn prefix(&self) -> String {
+        format!("{}{}", if self.is_grpc { grpc::PREFIX } else { "" }, self.subject.prefix())
     }
 
     fn path(&self, name: &str) -> String {
@@ -90,11 +98,18 @@ impl Run {
         Request { method: "GET", path, media: JSON, body: Vec::new(), accept: self.subject.media(), is_compressed: false }
     }
 
+    fn get(&self, worker: usize, number: usize) -> Request {
+        if self.is_grpc { grpc::get(self, name_of_some(worker, number)) } else { self.read(self.path_of_some(worker, number)) }
+    }
+
     fn list(&self) -> Request {
         self.read(format!("{}?labelSelector=load%3Dpresent", self.path("")))
     }
 
     fn creation(&self, template: &Template, name: &str) -> Request {
+        if self.is_grpc {
+            return grpc::create(self, template.object(name));
+        }
         Request { method: "POST", media: self.subject.media(), body: template.object(name), ..self.read(self.path("")) }
     }
 
@@ -165,7 +180,11 @@ impl Run {
         let mut watchers = Vec::new();
         for _ in 0..WATCHERS {
             let mut connection = Connection::open(&self.config).await?;
-            let request = self.read(format!("{}?watch=true&labelSelector=load%3Dwatched", self.path("")));
+            let request = if self.is_grpc {
+                grpc::watch(self, "load=watched")
+            } else {
+                self.read(format!("{}?watch=true&labelSelector=load%3Dwatched", self.path("")))
+            };
             let begun = Arc::clone(&begun);
             watchers.push(tokio::spawn(async move {
                 let mut seen = EventAges::of(OBJECTS);
@@ -185,7 +204,7 @@ impl Run {
             times.extend(tokio::time::timeout(WATCH_DEADLINE, watcher).await.context("a watcher missed events")???);
         }
         ensure!(times.len() == WATCHERS * OBJECTS, "not every watcher received every object");
-        print(&format!("{}watch", self.subject.prefix()), &mut times, epoch.elapsed());
+        print(&format!("{}watch", self.prefix()), &mut times, epoch.elapsed());
         Ok(())
     }
 }
