@@ -60,7 +60,8 @@ fn first(read: impl Fn(&str, &str) -> String) -> Usage {
 
 fn second(read: impl Fn(&str, &str) -> String) -> Usage {
     let (memory, cpu, disks) = (read("memory", "memory.stat"), read("cpu", "cpu.stat"), read("io", "io.stat"));
-    let all = number(&read("memory", "memory.current"));
+    // The root cgroup, which is a whole machine's, has no `memory.current`. cAdvisor uses the same sum.
+    let all = known(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
         cpu_nanoseconds: field(&cpu, "usage_usec") * 1000,
@@ -118,6 +119,12 @@ fn of_disks(text: &str, word: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_memory_of_the_v2_root_comes_from_its_stats() {
+        let usage = second(|_, file| if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned());
+        assert_eq!((usage.memory_usage, usage.memory_working_set), (12, 10));
+    }
 
     #[test]
     fn both_versions_tell_the_same() {
