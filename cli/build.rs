@@ -1,31 +1,41 @@
-//! Embeds the shim executable: the one that `KONTIKI_SHIM` names, or else a fresh build.
+//! Makes the binary self-contained: embeds the shim executable and links the C++ runtime statically.
 
 use std::{
-    env,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
 fn main() {
+    let out_dir = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
     println!("cargo::rerun-if-env-changed=KONTIKI_SHIM");
-    let shim = env::var_os("KONTIKI_SHIM").map_or_else(build, PathBuf::from);
+    let shim = env::var_os("KONTIKI_SHIM").map_or_else(|| build_shim(&out_dir.join("shim")), PathBuf::from);
     assert!(shim.is_file(), "{} is not a file; KONTIKI_SHIM must name the shim executable", shim.display());
     println!("cargo::rerun-if-changed={}", shim.display());
     println!("cargo::rustc-env=KONTIKI_SHIM_FILE={}", shim.display());
+    link_libstdcxx_statically(&out_dir.join("lib"));
 }
 
-/// Without `make`, as `cargo install` does it: one more cargo, with a target folder of its own.
-fn build() -> PathBuf {
+/// Builds the shim with a nested Cargo, as `cargo install` needs it. The outer Cargo has locked its own directories.
+fn build_shim(target_dir: &Path) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     println!("cargo::rerun-if-changed={}", root.join("shim").display());
-    let target = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("shim");
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let status = Command::new(cargo)
-        .args(["build", "--package", "kontiki-shim", "--profile", "shim", "--locked", "--target-dir"])
-        .arg(&target)
+    let target = env::var("TARGET").expect("Cargo sets TARGET");
+    let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .args(["build", "--package", "kontiki-shim", "--profile", "shim", "--locked", "--target", &target, "--target-dir"])
+        .arg(target_dir)
         .current_dir(root)
+        .env("CARGO_BUILD_BUILD_DIR", target_dir)
         .env_remove("RUSTC_WORKSPACE_WRAPPER")
         .status();
     assert!(status.is_ok_and(|status| status.success()), "cannot build the shim");
-    target.join("shim").join("kontiki-shim")
+    target_dir.join(target).join("shim/kontiki-shim")
+}
+
+/// RocksDB's build script passes `-lstdc++`, on which `-static-libstdc++` has no effect. The linker searches `directory` before
+/// the system's, and finds a linker script there that selects the static library.
+fn link_libstdcxx_statically(directory: &Path) {
+    fs::create_dir_all(directory).expect("create a directory in OUT_DIR");
+    fs::write(directory.join("libstdc++.so"), "INPUT(-l:libstdc++.a)\n").expect("write a file in OUT_DIR");
+    println!("cargo::rustc-link-search=native={}", directory.display());
 }
