@@ -29,7 +29,8 @@ fn reject_second_file(_: &str) -> Result<String, &'static str> {
 
 /// Puts the keys of the file that `--config` names before the flags that were given.
 pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
-    if !arguments.get(1).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
+    let subcommand = if arguments.get(1).is_some_and(|first| first == "install") { 2 } else { 1 };
+    if !arguments.get(subcommand).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
         return Ok(arguments);
     }
     let joined =
@@ -46,8 +47,8 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
     let mut expanded: Vec<OsString> = arguments[..at].to_vec();
     // The subcommand comes first.
-    let subcommand = expanded.len().min(2);
-    expanded.splice(subcommand..subcommand, flags);
+    let first_flag = expanded.len().min(subcommand + 1);
+    expanded.splice(first_flag..first_flag, flags);
     expanded.extend_from_slice(&arguments[rest..]);
     Ok(expanded)
 }

@@ -49,6 +49,11 @@ enum Command {
     /// Run a worker node: kubelet, service proxy and DNS
     #[command(args_override_self = true, next_line_help = true)]
     Agent(Box<commands::agent::Arguments>),
+    /// Run a server or an agent as a systemd service
+    #[command(subcommand)]
+    Install(commands::install::Command),
+    /// Remove this machine's service with its containers, mounts and network settings; data stays without --purge
+    Uninstall(commands::install::UninstallArguments),
     /// Manage the tokens with which machines join a cluster
     Token(cluster::Arguments<token::Command>),
     /// List or remove the servers of a cluster
@@ -81,6 +86,9 @@ enum Command {
     /// Create a node's namespaces and start its init
     #[command(hide = true)]
     NodeLaunch(commands::node::Launch),
+    /// Terminate a service's pods if the machine is shutting down
+    #[command(hide = true)]
+    NodeShutdown(commands::install::ShutdownArguments),
     /// Run as the init of a node
     #[command(hide = true)]
     NodeInit(commands::node::Init),
@@ -152,6 +160,9 @@ fn main() -> ExitCode {
         }
         Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
+        Command::Install(command) => commands::install::run(&command, &Cli::command(), &matches).map(|()| ExitCode::SUCCESS),
+        Command::Uninstall(arguments) => commands::install::uninstall(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::NodeShutdown(arguments) => commands::install::shut_down(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Token(arguments) => arguments.run(token::run).map(|()| ExitCode::SUCCESS),
         Command::Member(arguments) => arguments.run(member::run).map(|()| ExitCode::SUCCESS),
         Command::Cert(arguments) => arguments.run(cert::run).map(|()| ExitCode::SUCCESS),

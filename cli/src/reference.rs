@@ -80,7 +80,9 @@ fn command_sections(path: &str, command: &Command) -> String {
         "kontiki store" => Some(&store::flags::TABLE),
         _ => None,
     };
-    let rows: String = command.get_arguments().filter(|argument| !argument.is_hide_set()).map(argument_row).collect();
+    // The flags of `kontiki install ROLE` are those of `kontiki ROLE`.
+    let is_listed = |argument: &&Arg| !argument.is_hide_set() && !path.starts_with("kontiki install ");
+    let rows: String = command.get_arguments().filter(is_listed).map(argument_row).collect();
     if !command.has_subcommands() || !rows.is_empty() {
         text += &format!("\n## {path}\n\n{}.\n", command.get_about().map(ToString::to_string).unwrap_or_default());
     }

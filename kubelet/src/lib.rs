@@ -37,7 +37,7 @@ pub mod static_pods;
 mod testing;
 mod topology_manager;
 pub mod volumes;
-mod walk;
+pub mod walk;
 
 use std::{os::unix::fs::PermissionsExt, sync::Arc};
 

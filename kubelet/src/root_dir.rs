@@ -12,7 +12,7 @@ use std::{
 use nix::mount::{MsFlags, mount};
 
 /// As `--root-dir` of Kubernetes' kubelet.
-const PLACE: &str = "/var/lib/kubelet";
+pub const PLACE: &str = "/var/lib/kubelet";
 
 /// Shows a folder where others expect the kubelet's; the path by which it is to be called. That is its own where the place
 /// is taken, or cannot be made.

@@ -2,6 +2,7 @@
 //!
 //! [`server`], [`agent`] and [`api_server`] each have plain `Options` and a `run` that serves until its token is cancelled.
 //! [`cluster`] derives those options from `--cluster-init` or a join token, and operates such a cluster.
+//! [`install`] runs a server or an agent as a systemd service.
 //! The caller owns the process: arguments, signals, logging, the Tokio runtime and the rustls crypto provider.
 
 pub mod agent;
@@ -9,5 +10,6 @@ pub mod api_server;
 mod client;
 pub mod cluster;
 pub mod files;
+pub mod install;
 pub mod server;
 pub mod systemd;

@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use kontiki_kubelet::network::load_balancers::LoopbackRange;
 use kontiki_node::{
     agent,
-    cluster::{self, agent::Identity, settings::Requested},
+    cluster::{self, agent::Identity, join_client::Join, settings::Requested},
+    install,
 };
 
 use super::{
@@ -28,7 +29,7 @@ pub struct Arguments {
     #[arg(long, required_unless_present_any = JOIN, env = "KONTIKI_NODE_NAME")]
     node_name: Option<String>,
     /// Directory for images, containers and volumes
-    #[arg(long, default_value = "/var/lib/kontiki/agent", env = "KONTIKI_DATA_DIR")]
+    #[arg(long, default_value = install::AGENT_DATA_DIR, env = "KONTIKI_DATA_DIR")]
     data_dir: PathBuf,
     #[command(flatten)]
     node: NodeFlags,
@@ -88,6 +89,13 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
         let options = options(enrolled.identity()?)?;
         enrolled.run(options, cancel, machine_stops).await
     })
+}
+
+/// Validates the flags of `kontiki install agent`, and reads the token.
+pub fn check_for_service(arguments: &Arguments) -> Result<Join> {
+    arguments.node.validate()?;
+    arguments.node.addresses()?;
+    arguments.join.read()?.context("`kontiki install agent` requires --join")
 }
 
 fn explicit_identity(arguments: &Arguments) -> Result<Identity> {

@@ -6,6 +6,7 @@ pub mod chaos;
 pub mod cluster;
 pub mod down;
 pub mod image;
+pub mod install;
 mod join_flags;
 pub mod list;
 pub mod logs;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, Result, bail};
-use kontiki_node::{agent, cluster::agent::Identity};
+use kontiki_node::{agent, cluster::agent::Identity, install};
 use tokio_util::sync::CancellationToken;
 
 /// The shim executable; see `build.rs`.
@@ -16,10 +16,10 @@ pub struct NodeFlags {
     #[arg(long, env = "KONTIKI_NODE_IP")]
     node_ip: Option<String>,
     /// Directory for container logs
-    #[arg(long, default_value = "/var/log/pods", env = "KONTIKI_LOG_DIR")]
+    #[arg(long, default_value = install::LOG_DIR, env = "KONTIKI_LOG_DIR")]
     log_dir: PathBuf,
     /// Directory for runtime state that must not survive a reboot
-    #[arg(long, default_value = "/run/kontiki", env = "KONTIKI_RUN_DIR")]
+    #[arg(long, default_value = install::RUN_DIR, env = "KONTIKI_RUN_DIR")]
     run_dir: PathBuf,
     /// Parent cgroup of all pods
     #[arg(long, default_value = "", env = "KONTIKI_CGROUP_ROOT")]

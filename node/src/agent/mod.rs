@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The kubelet's local health check port.
-const HEALTH_PORT: u16 = 10248;
+pub(crate) const HEALTH_PORT: u16 = 10248;
 /// Lists the upstream nameservers of systemd-resolved.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
@@ -133,6 +133,11 @@ pub(crate) async fn run_with(
             anyhow::Ok(())
         },
         async { routes.await.context("routes") },
+        async {
+            // The kubelet has opened its port by its first await. Readiness does not depend on a server, so that a boot never does.
+            crate::systemd::ready();
+            anyhow::Ok(())
+        },
     );
     cancel.cancel();
     result.map(drop)

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
 const CLOCK_BACKOFF: Duration = Duration::from_secs(15);
-pub(super) const CERTIFICATE: &str = "kubelet";
+pub(crate) const CERTIFICATE: &str = "kubelet";
 
 /// How an agent joins.
 pub struct Options {

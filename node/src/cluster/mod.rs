@@ -7,7 +7,7 @@
 
 mod admission;
 pub mod agent;
-mod certificates;
+pub(crate) mod certificates;
 pub mod join_client;
 mod keys;
 mod machine;
@@ -17,7 +17,7 @@ mod records;
 mod routes;
 pub mod server;
 pub mod settings;
-mod state;
+pub(crate) mod state;
 mod tasks;
 pub mod token;
 

@@ -12,7 +12,7 @@ use kontiki_node::{
         server::{Created, EmbeddedAgent},
         settings::Requested,
     },
-    server,
+    install, server,
 };
 
 pub use self::flags::Arguments;
@@ -20,7 +20,7 @@ use self::{flags::ClusterFlags, options::Identity};
 use super::node_flags::{NodeFlags, until_sigpwr};
 use crate::config_file::FlagValues;
 
-const DEFAULT_DATA_DIR: &str = "/var/lib/kontiki";
+pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
 
 /// Runs the server until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
@@ -43,6 +43,16 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
         Box::pin(server::run(options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?, cancel))
             .await
     })
+}
+
+/// Validates the flags of `kontiki install server`, and reads the token.
+pub fn check_for_service(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
+    ensure!(arguments.cluster_reset.is_none(), "--cluster-reset runs once: stop the service and give it to `kontiki server`");
+    let join = cluster_options(arguments, flags, arguments.join.read()?)?.join;
+    ensure!(arguments.cluster_init.is_some() || join.is_some(), "`kontiki install server` requires --cluster-init or --join");
+    options::validate(arguments)?;
+    arguments.node.validate()?;
+    Ok(join)
 }
 
 fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>) -> Result<cluster::server::Options> {

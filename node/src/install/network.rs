@@ -1,0 +1,193 @@
+//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. Choosing them is pure.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, bail};
+use kontiki_api::cidr::Cidr;
+use serde::Deserialize;
+
+use super::command;
+
+/// The VXLAN interface of the pod network.
+pub(super) const TUNNEL: &str = "kontiki-pods";
+const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods"];
+/// Marks the node's rules in the output of `iptables -S`.
+const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
+/// A deletion fails if the kernel has removed the object meanwhile, as it does with the links of a deleted namespace.
+const ATTEMPTS: usize = 3;
+
+/// A program and its arguments.
+type Command = Vec<String>;
+
+/// What identifies a node's objects, besides their fixed names.
+pub(super) struct Owned {
+    pub links: Vec<String>,
+    pub pod_cidrs: Vec<Cidr>,
+    pub cluster_dns: Option<Ipv4Addr>,
+    pub vip: Option<Ipv4Addr>,
+}
+
+/// An element of `ip -json address`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Link {
+    ifname: String,
+    addr_info: Vec<Address>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Address {
+    local: String,
+    prefixlen: u8,
+    /// Whether the address has a lifetime.
+    dynamic: bool,
+}
+
+/// An element of `ip -json route`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Route {
+    #[serde(rename = "type")]
+    kind: String,
+    dst: String,
+    gateway: Option<String>,
+    protocol: String,
+}
+
+pub(super) async fn remove(owned: &Owned) -> Result<()> {
+    let mut error = None;
+    for _ in 0..ATTEMPTS {
+        let commands = plan(owned).await?;
+        if commands.is_empty() {
+            return Ok(());
+        }
+        for words in &commands {
+            let arguments: Vec<&str> = words[1..].iter().map(String::as_str).collect();
+            error = command::run(&words[0], &arguments).await.err().or(error);
+        }
+    }
+    match error {
+        Some(error) => Err(error),
+        None => bail!("another process keeps restoring the node's routes or firewall rules"),
+    }
+}
+
+async fn plan(owned: &Owned) -> Result<Vec<Command>> {
+    let mut commands = table_commands(&command::run("nft", &["list", "tables"]).await?);
+    for cidr in &owned.pod_cidrs {
+        let (family, iptables) = if cidr.is_v6() { ("-6", "ip6tables") } else { ("-4", "iptables") };
+        commands.extend(route_commands(&ip(&[family, "route"]).await?, *cidr));
+        // Where iptables is missing or does not work, the node has added no rules.
+        commands.extend(rule_commands(iptables, &command::run(iptables, &["-w", "-S"]).await.unwrap_or_default()));
+    }
+    commands.extend(link_commands(&ip(&["address"]).await?, owned));
+    Ok(commands)
+}
+
+async fn ip<T: serde::de::DeserializeOwned>(arguments: &[&str]) -> Result<Vec<T>> {
+    let text = command::run("ip", &[&["-json"], arguments].concat()).await?;
+    serde_json::from_str(&text).with_context(|| format!("parse the output of ip -json {}", arguments.join(" ")))
+}
+
+fn words(line: &str) -> Command {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+fn table_commands(listing: &str) -> Vec<Command> {
+    let is_own = |line: &&str| line.splitn(3, ' ').nth(2).is_some_and(|name| TABLES.contains(&name));
+    listing.lines().filter(is_own).map(|line| words(&format!("nft delete {line}"))).collect()
+}
+
+fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
+    let rules = listing.lines().filter_map(|line| line.strip_prefix("-A ")).filter(|rule| rule.contains(IPTABLES_COMMENT));
+    rules.map(|rule| words(&format!("{program} -w -D {rule}"))).collect()
+}
+
+/// The routes to other nodes' pods, and the one that rejects the node's unused addresses. The others go with their links.
+fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
+    let command = |route: &Route| {
+        let destination = Cidr::parse(&route.dst).filter(|cidr| *cidr == pods || pods.strictly_contains(*cidr))?;
+        match &route.gateway {
+            _ if route.protocol != "static" => None,
+            Some(gateway) => Some(format!("ip route delete {destination} via {gateway} proto static")),
+            None => (route.kind == "unreachable").then(|| format!("ip route delete unreachable {destination} proto static")),
+        }
+    };
+    routes.iter().filter_map(command).map(|line| words(&line)).collect()
+}
+
+/// A node releases the DNS address and the VIP when it stops, but not when it is killed.
+fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for Link { ifname, addr_info } in links {
+        if owned.links.contains(ifname) {
+            commands.push(words(&format!("ip link delete {ifname}")));
+            continue;
+        }
+        for address in addr_info.iter().filter(|address| address.prefixlen == 32) {
+            let Ok(local) = address.local.parse::<Ipv4Addr>() else { continue };
+            if (owned.cluster_dns == Some(local) && ifname == "lo") || (owned.vip == Some(local) && address.dynamic) {
+                commands.push(words(&format!("ip address delete {local}/32 dev {ifname}")));
+            }
+        }
+    }
+    commands
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn lines(commands: &[Command]) -> Vec<String> {
+        commands.iter().map(|words| words.join(" ")).collect()
+    }
+
+    #[test]
+    fn tables_and_rules_of_others_stay() {
+        let tables = "table ip filter\ntable ip6 kontiki\ntable inet kontiki-egress\ntable inet kontiki-pods\n";
+        assert_eq!(lines(&table_commands(tables)), ["nft delete table ip6 kontiki", "nft delete table inet kontiki-pods"]);
+        let own = "FORWARD -s 10.244.0.0/16 -m comment --comment kontiki-pods -j ACCEPT";
+        let rules = format!("-P FORWARD DROP\n-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A {own}\n");
+        assert_eq!(lines(&rule_commands("iptables", &rules)), [format!("iptables -w -D {own}")]);
+    }
+
+    #[test]
+    fn only_static_routes_into_the_pod_cidr_are_deleted() {
+        let routes: Vec<Route> = from_value(json!([
+            { "dst": "default", "gateway": "192.0.2.1", "protocol": "static" },
+            { "dst": "10.0.0.0/8", "gateway": "192.0.2.1", "protocol": "static" },
+            { "dst": "10.244.0.0/24", "type": "unreachable", "protocol": "static" },
+            { "dst": "10.244.1.0/24", "gateway": "192.0.2.3", "protocol": "static" },
+            { "dst": "10.244.9.0/24", "gateway": "192.0.2.9", "protocol": "bird" },
+        ]))
+        .unwrap();
+        assert_eq!(
+            lines(&route_commands(&routes, Cidr::parse("10.244.0.0/16").unwrap())),
+            [
+                "ip route delete unreachable 10.244.0.0/24 proto static",
+                "ip route delete 10.244.1.0/24 via 192.0.2.3 proto static"
+            ]
+        );
+    }
+
+    #[test]
+    fn links_and_addresses_of_others_stay() {
+        let links: Vec<Link> = from_value(json!([
+            { "ifname": "lo", "addr_info": [{ "local": "127.0.0.1", "prefixlen": 8 }, { "local": "10.96.0.10", "prefixlen": 32 }] },
+            { "ifname": "eth0", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32, "dynamic": true }] },
+            { "ifname": "eth1", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32 }] },
+            { "ifname": "veth0123" },
+            { "ifname": "veth4567" },
+        ]))
+        .unwrap();
+        let (cluster_dns, vip) = ("10.96.0.10".parse().ok(), "192.0.2.10".parse().ok());
+        let owned = Owned { links: vec!["veth0123".to_owned()], pod_cidrs: Vec::new(), cluster_dns, vip };
+        assert_eq!(
+            lines(&link_commands(&links, &owned)),
+            ["ip address delete 10.96.0.10/32 dev lo", "ip address delete 192.0.2.10/32 dev eth0", "ip link delete veth0123"]
+        );
+    }
+}
