@@ -16,14 +16,19 @@ WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTF
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test setup-vm build up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short bench profile bench-chaos chaos lint lint-python fmt docs
+.PHONY: setup setup-test setup-vm setup-dist build dist up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short test-vm-package test-install bench profile bench-chaos chaos lint lint-python fmt docs
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
 setup-vm: ; @tools/setup.sh vm
+setup-dist: ; @tools/setup.sh dist
 
 build: setup
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki
+
+# A tarball and a Debian package of the release binary, with checksums.
+dist: setup-dist build
+	tools/dist.sh $(TARGET)/release/kontiki $(TARGET:$(CURDIR)/%=%)/dist
 
 up: build
 	$(TARGET)/release/kontiki up $(ARGS)
@@ -69,9 +74,17 @@ TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)
 
 test-vm: setup-vm build
 	$(TEST_VM) $(TARGET)/release/kontiki
+	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --package $(TARGET)/release/kontiki)
+
+test-vm-package: setup-vm build
+	$(TEST_VM) --package $(TARGET)/release/kontiki
 
 test-vm-short: setup-vm build
 	$(TEST_VM) --short $(TARGET)/release/kontiki
+
+# Builds the last commit from scratch with `cargo install --git` and runs a cluster with it. ARGS= passes options to Cargo.
+test-install: setup
+	tools/test-install.sh $(ARGS)
 
 bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
@@ -93,6 +106,7 @@ chaos: build
 lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/test-vm.sh tools/vm/*.sh
+	shellcheck tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources

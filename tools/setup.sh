@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs what building needs (`build`), what the virtual machine test needs besides (`vm`), or all that lint and tests need (`test`).
-# On Debian and Ubuntu as root it installs; elsewhere it says exactly what is missing.
+# Installs what building needs (`build`), what packing (`dist`) or the virtual machine test needs besides (`vm`), or all that
+# lint and tests need (`test`). On Debian and Ubuntu as root it installs; elsewhere it says exactly what is missing.
 set -euo pipefail
 wanted=${1:-build}
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
@@ -19,10 +19,12 @@ command -v clang++ >/dev/null 2>&1 || ls /usr/bin/clang++-[0-9]* >/dev/null 2>&1
 [ "$wanted" != test ] || { need shellcheck shellcheck; need iptables iptables; need xz xz-utils; }
 [ "$wanted" != test ] || { need curl curl; need unzip unzip; need zstd zstd; }
 [ "$wanted" != test ] || python3 -m pip --version >/dev/null 2>&1 || packages+=(python3-pip)
+[ "$wanted" != dist ] || need dpkg-shlibdeps dpkg-dev
 # The virtual machine test runs only as root on x86-64.
-if [ "$wanted" != build ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
+if [[ $wanted = vm || $wanted = test ]] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
   need qemu-system-x86_64 qemu-system-x86
   need mmdebstrap mmdebstrap
+  need dpkg-shlibdeps dpkg-dev
   need mke2fs e2fsprogs
   need dnsmasq dnsmasq-base
   need ssh openssh-client
@@ -42,7 +44,7 @@ if [ ${#packages[@]} -gt 0 ]; then
 fi
 # A full disk shows late, as an archive that cannot be written.
 needed=4
-[ "$wanted" = build ] || needed=8
+[[ $wanted = build || $wanted = dist ]] || needed=8
 free=$(df -Pk . | awk 'NR == 2 {print int($4 / 1048576)}')
 if [ "$free" -lt "$needed" ] && [ ! -d "${CARGO_TARGET_DIR:-target}/release" ]; then
   echo "kontiki needs about $needed GB of disk to $wanted, and $free GB are free here; CARGO_TARGET_DIR=/some/where/else moves what is built" >&2

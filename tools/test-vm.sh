@@ -11,6 +11,7 @@ usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
 
   --debian 12|13  Debian release of the guest (default 12)
   --short         run the short form, on a one-node cluster
+  --package       test the Debian package, `kontiki install` and `kontiki uninstall` instead of `kontiki up`
   --keep-going    continue after a failed check, unless later checks depend on it
   --debug         open a root shell in the guest when a check fails
   --shell         run no checks: boot and open a root shell in the guest
@@ -81,12 +82,41 @@ full() {
   tear_down
 }
 
+package() {
+  local role=server
+  require "the guest is a stock host" host_is_stock
+  require "the package is installed and starts nothing" install_package
+  check "a failed installation reports its cause and is undone" failed_installation_is_undone
+
+  section "a server from the package"
+  require "install server --cluster-init" server_is_installed
+  require "a pod serves through a LoadBalancer Service and a hostPort" deploy_web
+  check "kubectl top nodes" node_usage_is_reported
+  check "stopping and restarting the unit keeps the containers" restart_keeps_containers
+  check "upgrading the package keeps the containers" upgrade_keeps_containers
+  check "a failed change of flags is undone and keeps the containers" failed_change_is_undone
+  require "the pod and its volume return after a reboot" reboot_keeps_the_pod
+  check "uninstall leaves only the data" uninstall_keeps_data
+  require "a new installation finds the data" reinstallation_finds_the_data
+  check "removing the package leaves only the data" package_removal_uninstalls
+  check "uninstall --purge enters no mount and leaves no trace" purge_leaves_no_trace
+
+  section "an agent from a bare binary"
+  role=agent
+  require "start a server outside the guest" start_outside_server
+  require "install agent --join; the token stays private" agent_is_installed
+  require "a pod serves through a LoadBalancer Service and a hostPort" deploy_web
+  check "stopping and restarting the unit keeps the containers" restart_keeps_containers
+  check "uninstall --purge spares a local cluster and leaves no trace" local_cluster_is_spared
+}
+
 arguments=("$@")
 debian=12 scenario=full keep_going='' debug=''
 while [[ ${1:-} == -* ]]; do
   case $1 in
     --debian) debian=${2:?--debian needs a release} && shift ;;
     --short) scenario=short ;;
+    --package) scenario=package ;;
     --shell) scenario=shell ;;
     --keep-going) keep_going=1 ;;
     --debug) debug=1 ;;
@@ -124,14 +154,17 @@ unset {HTTP,HTTPS,ALL}_PROXY {http,https,all}_proxy
 source "$tools/vm/runner.sh"
 source "$tools/vm/machine.sh"
 source "$tools/vm/checks.sh"
+source "$tools/vm/package-checks.sh"
 
 section "Debian $debian"
+[ "$scenario" != package ] || require "build the package" build_package
 require "start the servers outside the guest" start_outside
 require "boot" boot
 require "install the binary" install_binary
 case $scenario in
   short) short ;;
   full) full ;;
+  package) package ;;
   shell) open_shell ;;
 esac
 finish

@@ -91,7 +91,7 @@ boot() {
   esac
   pack_files
   # snapshot=on keeps the guest's writes in a temporary file, which lasts across a reboot.
-  qemu-system-x86_64 -accel "$accelerator" -cpu "$cpu" -smp 2 -m 4096 -nodefaults -display none -daemonize \
+  qemu-system-x86_64 -accel "$accelerator" -cpu "$cpu" -smp "${KONTIKI_VM_CPUS:-2}" -m 4096 -nodefaults -display none -daemonize \
     -serial "file:$work/console.log" -kernel "$image/vmlinuz" -initrd "$image/initrd.img" -append "${kernel[*]}" \
     -drive "file=$image/root.img,format=raw,if=virtio,snapshot=on" -drive "file=$work/files.tar,format=raw,if=virtio,readonly=on" \
     -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci

@@ -11,12 +11,12 @@ section() {
   echo "== $1"
 }
 
-# Prints the lines of checks.sh that led to the failed command.
+# Prints the lines of the checks that led to the failed command.
 report_error() {
   local frame line file
   for ((frame = 1; frame < ${#BASH_SOURCE[@]}; frame++)); do
     file=${BASH_SOURCE[frame]} line=${BASH_LINENO[frame - 1]}
-    [[ $file != */checks.sh ]] || echo "at tools/vm/checks.sh:$line:$(sed -n "${line}p" "$file")" >&2
+    [[ $file != *checks.sh ]] || echo "at tools/vm/${file##*/}:$line:$(sed -n "${line}p" "$file")" >&2
   done
 }
 

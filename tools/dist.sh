@@ -1,0 +1,102 @@
+#!/usr/bin/env bash
+# Packs a kontiki binary for this machine into a tarball and a Debian package, with checksums.
+#
+#   tools/dist.sh BINARY DIRECTORY
+#
+# KONTIKI_MAINTAINER sets the package's Maintainer field. SOURCE_DATE_EPOCH sets the files' time; the last commit's by default.
+# DPKG_DEB_COMPRESSOR_TYPE replaces xz.
+set -euo pipefail
+shopt -s inherit_errexit
+umask 022
+root=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
+[[ $# = 2 && -f $1 && -x $1 ]] || { echo "usage: tools/dist.sh BINARY DIRECTORY" >&2 && exit 2; }
+for program in strip readelf dpkg-deb dpkg-shlibdeps; do
+  command -v "$program" >/dev/null || { echo "packing needs $program (Debian and Ubuntu: apt-get install dpkg-dev)" >&2 && exit 1; }
+done
+binary=$(realpath "$1")
+mkdir -p "$2"
+output=$(realpath "$2")
+version=$("$binary" --version | cut -d' ' -f2)
+architecture=$(dpkg --print-architecture)
+export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+# fill_prefix DIRECTORY PREFIX: the files that belong in PREFIX, which is /usr or /usr/local.
+fill_prefix() {
+  local role
+  mkdir -p "$1"/{bin,lib/systemd/system,share/doc/kontiki}
+  ln "$work/kontiki" "$1/bin/kontiki"
+  for role in server agent; do
+    sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/node/src/install/kontiki.service" \
+      >"$1/lib/systemd/system/kontiki-$role.service"
+  done
+  install -m 644 "$root/README.md" "$1/share/doc/kontiki/"
+  install -m 644 "$root/LICENSE" "$1/share/doc/kontiki/copyright"
+}
+
+# completion SHELL FILE
+completion() {
+  mkdir -p "$(dirname "$2")"
+  "$work/kontiki" completion "$1" >"$2"
+}
+
+pack_tarball() {
+  local tree=$work/tar/$1
+  fill_prefix "$tree" /usr/local
+  completion bash "$tree/share/bash-completion/completions/kontiki"
+  completion zsh "$tree/share/zsh/site-functions/_kontiki"
+  completion fish "$tree/share/fish/vendor_completions.d/kontiki.fish"
+  tar -C "$work/tar" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" -cf - "$1" |
+    gzip --no-name >"$output/$1.tar.gz"
+}
+
+# The packages of the shared libraries, with the versions that the binary needs.
+library_dependencies() {
+  mkdir "$work/debian"
+  touch "$work/debian/control"
+  (cd "$work" && dpkg-shlibdeps --warnings=0 -O "$1") | sed -n 's/^shlibs:Depends=//p'
+}
+
+pack_deb() {
+  local tree=$work/deb libraries
+  fill_prefix "$tree/usr" /usr
+  completion bash "$tree/usr/share/bash-completion/completions/kontiki"
+  completion zsh "$tree/usr/share/zsh/vendor-completions/_kontiki"
+  completion fish "$tree/usr/share/fish/vendor_completions.d/kontiki.fish"
+  install -D -m 755 -t "$tree/DEBIAN" "$root"/tools/deb/{postinst,prerm,postrm}
+  (cd "$tree" && find usr -type f | LC_ALL=C sort | xargs md5sum) >"$tree/DEBIAN/md5sums"
+  libraries=$(library_dependencies "$tree/usr/bin/kontiki")
+  # A tilde sorts a pre-release before its release.
+  cat >"$tree/DEBIAN/control" <<CONTROL
+Package: kontiki
+Version: ${version/-/\~}
+Architecture: $architecture
+Maintainer: ${KONTIKI_MAINTAINER:-Kontiki project <kontiki@example.invalid>}
+Installed-Size: $(du -sk --apparent-size "$tree/usr" | cut -f1)
+Depends: $libraries, iproute2, nftables
+Recommends: ca-certificates, kmod
+Suggests: nfs-common
+Section: admin
+Priority: optional
+Description: highly available Kubernetes in one binary
+ Kontiki contains a Raft store, the API server, the scheduler, the controllers,
+ the kubelet, a container runtime, the service proxy and cluster DNS.
+ .
+ The package starts nothing: "kontiki install" sets up a server or an agent.
+CONTROL
+  # Older versions of dpkg cannot read zstd, which is Ubuntu's default.
+  dpkg-deb --root-owner-group -Z"${DPKG_DEB_COMPRESSOR_TYPE:-xz}" --build "$tree" "$output/$1" >/dev/null
+}
+
+strip -o "$work/kontiki" "$binary"
+chmod 755 "$work/kontiki"
+if [[ $(readelf --dynamic "$work/kontiki") == *libstdc++* ]]; then
+  echo "$1 links the C++ runtime dynamically; see cli/build.rs" >&2
+  exit 1
+fi
+tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb
+pack_tarball "$tarball"
+pack_deb "$deb"
+(cd "$output" && sha256sum "$tarball.tar.gz" "$deb" >SHA256SUMS)
+printf '%s\n' "$2/$tarball.tar.gz" "$2/$deb" "$2/SHA256SUMS"

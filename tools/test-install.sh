@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Installs the last commit with `cargo install --git`, from outside the checkout, and runs a cluster with the result. Needs root.
+#
+#   tools/test-install.sh [ARGUMENT...]    further arguments for `cargo install`, such as --debug or --target-dir DIRECTORY
+#
+# RocksDB is compiled too, as it is for a user, unless ROCKSDB_LIB_DIR names a build of it.
+set -euo pipefail
+root=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
+[ "$(id -u)" = 0 ] || { echo "this test runs a cluster, which needs root" >&2 && exit 1; }
+files=$("$root/tools/test-files.sh")
+work=$(mktemp -d)
+export KONTIKI_STATE=$work/state KUBECONFIG=$work/kubeconfig
+kontiki=$work/bin/kontiki name=install-$$
+clean_up() {
+  [ ! -d "$KONTIKI_STATE" ] || "$kontiki" down --name "$name"
+  rm -rf --one-file-system "$work"
+}
+trap clean_up EXIT
+
+# A user has no prebuilt shim, so build.rs must build it.
+unset KONTIKI_SHIM
+cd "$work"
+cargo install --locked --git "file://$root" --rev "$(git -C "$root" rev-parse HEAD)" --root "$work" "$@" kontiki
+if [[ $(ldd "$kontiki") == *libstdc++* ]]; then
+  echo "the binary links the C++ runtime dynamically" >&2
+  exit 1
+fi
+
+# The network namespace keeps the cluster's ports off this machine.
+# shellcheck disable=SC2016 # The inner shell expands its arguments.
+unshare --net bash -ec '
+  ip link set lo up
+  "$1" up --name "$2" --servers 1 --agents 0
+  "$1" image import --name "$2" "$3/nginx.tar"
+  kubectl apply -f "$4/examples/nginx.yaml"
+  kubectl rollout status deployment/nginx --timeout=180s
+' bash "$kontiki" "$name" "$files" "$root"
+echo passed
