@@ -221,6 +221,12 @@ impl ResourceCache {
         self.state.read().unreadable.get(key).cloned()
     }
 
+    /// Number of objects that cannot be read. [`Self::len`] does not count them.
+    #[must_use]
+    pub fn unreadable_count(&self) -> usize {
+        self.state.read().unreadable.len()
+    }
+
     /// The first object under a prefix that cannot be read, with the reason.
     #[must_use]
     pub fn first_unreadable(&self, prefix: &str) -> Option<(Arc<str>, String)> {

@@ -17,13 +17,16 @@ mod resources;
 #[cfg(test)]
 mod tests;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_api::registry::Resource;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::storage::root::Root;
@@ -66,6 +69,8 @@ struct Configured {
     rules: watch::Receiver<Arc<Rules>>,
     metrics: Metrics,
     reloads: bool,
+    /// Shared with the task that polls the file; unset without automatic reload.
+    reload: OnceLock<Arc<Mutex<reload::Reload>>>,
     root: Root,
 }
 
@@ -97,14 +102,24 @@ impl Encryption {
         }
         force.put(rules);
         let encryption = Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);
-        if settings.automatic_reload {
-            tokio::spawn(reload::run(reload::Reload::new(settings.path, hash, force), shutdown));
+        if let Some(configured) = encryption.configured.as_ref().filter(|configured| configured.reloads) {
+            let reload = configured.reload.get_or_init(|| Arc::new(Mutex::new(reload::Reload::new(settings.path, hash, force))));
+            tokio::spawn(reload::run(Arc::clone(reload), shutdown));
         }
         Ok(encryption)
     }
 
     fn of(rules: watch::Receiver<Arc<Rules>>, metrics: Metrics, reloads: bool, root: Root) -> Self {
-        Self { configured: Some(Arc::new(Configured { rules, metrics, reloads, root })) }
+        Self { configured: Some(Arc::new(Configured { rules, metrics, reloads, reload: OnceLock::new(), root })) }
+    }
+
+    /// Reloads the file without waiting for the next poll. On success, its contents are in effect.
+    ///
+    /// # Errors
+    /// Automatic reload is off, or the file is unreadable or invalid.
+    pub async fn reload(&self) -> Result<(), String> {
+        let reload = self.configured.as_ref().and_then(|configured| configured.reload.get());
+        reload.ok_or("automatic reload is off")?.lock().await.look(jiff::Timestamp::now()).await
     }
 
     /// Wakes when another configuration is in force; never without one.

@@ -1,8 +1,9 @@
 //! Reloads the encryption configuration when its file changes. If the new one is invalid, the previous one stays in effect.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{Force, config::Rules, metrics};
@@ -59,13 +60,14 @@ impl Reload {
 }
 
 /// Looks at the file again and again.
-pub async fn run(mut reload: Reload, shutdown: CancellationToken) {
+pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
     let mut wait = PERIOD;
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(wait) => {}
         }
+        let mut reload = reload.lock().await;
         wait = match reload.look(Timestamp::now()).await {
             Ok(()) => PERIOD,
             Err(error) => {

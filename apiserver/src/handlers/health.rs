@@ -1,12 +1,13 @@
 //! `/healthz`, `/livez` and `/readyz`: liveness and readiness checks.
 //!
-//! The checks have kube-apiserver's names, because probes and dashboards request them individually.
+//! The checks have kube-apiserver's names, because probes and dashboards request them individually. `secrets-decryption` is
+//! Kontiki's own.
 //! <https://kubernetes.io/docs/reference/using-api/health-checks/>
 
 use std::collections::BTreeMap;
 
 use http::{HeaderValue, Response, StatusCode, header};
-use kontiki_api::status::Status;
+use kontiki_api::{registry, resources::SECRETS, status::Status};
 use parking_lot::Mutex;
 
 use crate::{
@@ -93,6 +94,25 @@ fn encryption(server: &ApiServer) -> Option<Check> {
     server.options.encryption.health().map(|health| ("kms-providers", health.err()))
 }
 
+/// The Secrets that a server cannot decrypt or decode.
+pub struct UnreadableSecrets {
+    /// Whether they outnumber the readable ones. That points to this server's keys; a few damaged Secrets affect all servers.
+    pub is_majority: bool,
+    /// Their number, and the first one with the reason.
+    pub message: String,
+}
+
+/// Returns `None` if the server can read every Secret in its cache.
+#[must_use]
+pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
+    let cache = server.storage.caches.of(registry::of(&SECRETS)?)?;
+    let (key, reason) = cache.first_unreadable("")?;
+    let (unreadable, readable) = (cache.unreadable_count(), cache.len());
+    let first = key.strip_prefix(cache.prefix.as_str()).unwrap_or(&key);
+    let message = format!("cannot decrypt {unreadable} of {} Secrets, such as {first}: {reason}", unreadable + readable);
+    Some(UnreadableSecrets { is_majority: unreadable > readable, message })
+}
+
 /// What `/livez` checks. A server that is still starting is given its time: nobody should end it for that.
 pub fn liveness(server: &ApiServer) -> Vec<Check> {
     basics(server).into_iter().chain(START.map(|(name, _)| (name, None))).collect()
@@ -110,7 +130,9 @@ pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let cache = ("informer-sync", unless(is_synced(server), "the watch cache has not synced yet"));
     let is_ending = server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
     let shutdown = ("shutdown", unless(!is_ending, "process is shutting down"));
-    let first = [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([cache]);
+    let unreadable = unreadable_secrets(server).filter(|secrets| secrets.is_majority);
+    let secrets = ("secrets-decryption", unreadable.map(|secrets| secrets.message));
+    let first = [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([secrets, cache]);
     first.chain(start(server)).chain([shutdown]).collect()
 }
 
