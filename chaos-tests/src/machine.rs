@@ -46,6 +46,8 @@ pub struct Machine<'a> {
     pub name: String,
     /// Its IPv4 address.
     pub address: String,
+    /// The `kontiki` that it runs; the build under test by default.
+    pub binary: PathBuf,
     /// The `unshare` process and the PID of its child, the init.
     power: Option<(Running, i32)>,
     /// The `nsenter` process of the server or agent.
@@ -59,7 +61,8 @@ impl<'a> Machine<'a> {
             ip(&format!("link add {BRIDGE} address 02:00:00:00:00:fe up type bridge"))?;
             ip(&format!("address add {GATEWAY}/24 dev {BRIDGE}"))?;
         }
-        let mut machine = Self { host, name: name.to_owned(), address: format!("192.0.2.{number}"), power: None, service: None };
+        let (address, binary) = (format!("192.0.2.{number}"), binary().context("no binary")?);
+        let mut machine = Self { host, name: name.to_owned(), address, binary, power: None, service: None };
         machine.boot()?;
         Ok(machine)
     }
@@ -152,18 +155,14 @@ impl<'a> Machine<'a> {
     }
 
     fn kontiki_command(&self, line: &str) -> Result<Command> {
-        let mut command = self.command(&binary().context("no binary")?)?;
+        let mut command = self.command(&self.binary)?;
         command.args(line.split_whitespace());
         Ok(command)
     }
 
     fn output(&self, line: &str) -> Result<Output> {
         let mut command = self.command(Path::new("timeout"))?;
-        Ok(command
-            .arg(DEADLINE.as_secs().to_string())
-            .arg(binary().context("no binary")?)
-            .args(line.split_whitespace())
-            .output()?)
+        Ok(command.arg(DEADLINE.as_secs().to_string()).arg(&self.binary).args(line.split_whitespace()).output()?)
     }
 
     /// Runs `kontiki` with space-separated arguments to its end, and returns its standard output.

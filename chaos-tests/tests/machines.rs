@@ -4,6 +4,10 @@
 
 #[path = "machines/certificates.rs"]
 mod certificates;
+#[path = "common/explicit.rs"]
+mod explicit;
+#[path = "machines/explicit_flags.rs"]
+mod explicit_flags;
 #[path = "machines/forming.rs"]
 mod forming;
 #[path = "machines/members.rs"]
@@ -12,6 +16,8 @@ mod members;
 mod refusals;
 #[path = "machines/released.rs"]
 mod released;
+#[path = "machines/secrets.rs"]
+mod secrets;
 
 use std::process::ExitCode;
 
@@ -27,11 +33,13 @@ use libtest_mimic::{Arguments, Failed, Trial};
 
 type Test = fn(&Host) -> Result<()>;
 
-const TESTS: [(&str, Test); 6] = [
+const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
     ("a_refused_join_names_its_cause_and_leaves_nothing", refusals::refused_joins),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
+    ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
+    ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
 ];
@@ -49,7 +57,7 @@ fn main() -> ExitCode {
         let run = move || Host::isolated(test).map_err(|error| Failed::from(format!("{error:#}")));
         Trial::test(name, run).with_ignored_flag(!can_run)
     };
-    libtest_mimic::run(&Arguments::from_args(), TESTS.map(trial).into()).exit_code()
+    libtest_mimic::run(&Arguments::from_args(), TESTS.iter().copied().map(trial).collect()).exit_code()
 }
 
 /// Waits until `check` succeeds.

@@ -19,7 +19,7 @@ use kontiki_kubelet::open_files;
 use nix::sys::signal::SigSet;
 
 use crate::commands::{
-    cluster::{self, cert, kubeconfig, member, token},
+    cluster::{self, cert, kubeconfig, member, secrets, token},
     node::Launch,
 };
 
@@ -60,6 +60,8 @@ enum Command {
     Member(cluster::Arguments<member::Command>),
     /// Show or renew the certificates of a cluster's machines
     Cert(cluster::Arguments<cert::Command>),
+    /// Rotate the key that encrypts Secrets at rest
+    Secrets(cluster::Arguments<secrets::Command>),
     /// Create a kubeconfig for another user
     Kubeconfig(cluster::Arguments<kubeconfig::Command>),
     /// Run a standalone API server on etcd or `kontiki store`, with kube-apiserver's flags
@@ -166,6 +168,7 @@ fn main() -> ExitCode {
         Command::Token(arguments) => arguments.run(token::run).map(|()| ExitCode::SUCCESS),
         Command::Member(arguments) => arguments.run(member::run).map(|()| ExitCode::SUCCESS),
         Command::Cert(arguments) => arguments.run(cert::run).map(|()| ExitCode::SUCCESS),
+        Command::Secrets(arguments) => arguments.run(secrets::run).map(|()| ExitCode::SUCCESS),
         Command::Kubeconfig(arguments) => arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS),
         Command::Apiserver(arguments) => commands::apiserver::run(&arguments),
         Command::Store(arguments) => commands::store::run(&arguments),

@@ -1,5 +1,6 @@
 //! A worker node: the kubelet, the service proxy, DNS and pod routes in one process.
 
+mod certificate_rotation;
 mod hooks;
 mod options;
 mod shim;
@@ -26,6 +27,7 @@ use kontiki_proxy::policies::Policies;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::certificate_rotation::warn_if_rotation_is_ignored;
 pub use self::options::Options;
 use crate::{
     client,
@@ -41,6 +43,7 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 ///
 /// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then returns.
 pub async fn run(options: Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+    warn_if_rotation_is_ignored(&options, false);
     let transport = connect(&options)?;
     run_with(options, transport, cancel, machine_stops).await
 }

@@ -172,6 +172,7 @@ impl Enrolled {
 
     /// Runs the agent as [`agent::run`] does, and keeps its server list, its certificate and the host's firewall current.
     pub async fn run(self, options: agent::Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+        agent::warn_if_rotation_is_ignored(&options, true);
         let transport = agent::connect(&options)?;
         let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
         let (rotation_sender, rotation) = watch::channel(None);

@@ -8,6 +8,7 @@
 mod admission;
 pub mod agent;
 pub(crate) mod certificates;
+mod encryption;
 pub mod join_client;
 mod keys;
 mod machine;

@@ -22,6 +22,8 @@ pub const JOIN: &str = "/kontiki/v1/join";
 pub const RENEW: &str = "/kontiki/v1/renew";
 /// `GET`: a list of [`Member`]s. `POST`: [`AddMember`] to [`MemberAdded`]. `DELETE` with `/NAME` or `/ID` appended.
 pub const MEMBERS: &str = "/kontiki/v1/members";
+/// `GET`: the latest [`KeyRotation`]. `POST`: starts one unless one is in progress, and returns it.
+pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
 /// Carries a request as base64-encoded JSON.
@@ -118,6 +120,41 @@ pub struct Issued {
     pub certificate: String,
     /// The [`Info::rotation`] that it satisfies.
     pub rotation: String,
+}
+
+/// The steps of a [`KeyRotation`], in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RotationStep {
+    /// The servers load the new key, and still encrypt with the old one.
+    Adding,
+    /// The servers begin to encrypt with the new key.
+    Switching,
+    /// The leader re-encrypts the Secrets.
+    Rewriting,
+    /// The servers delete the old key.
+    Removing,
+    /// No server has the old key.
+    Done,
+}
+
+/// A rotation of the encryption key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRotation {
+    /// Name of the new key.
+    pub key: String,
+    /// The step in progress.
+    pub step: RotationStep,
+    /// When it was requested.
+    pub started: Timestamp,
+    /// Whether this request started it.
+    pub is_new: bool,
+    /// Names of the servers that have not completed the step.
+    pub waiting_for: Vec<String>,
+    /// During a long rewrite: the number of Secrets that are done, and of all.
+    pub progress: Option<(u64, u64)>,
+    /// Why the rewrite cannot finish without the operator.
+    pub obstacle: Option<String>,
 }
 
 /// A request to add a server to the store as a learner.

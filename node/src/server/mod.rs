@@ -5,7 +5,7 @@ mod components;
 use std::{path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result, anyhow};
-use kontiki_store::Service;
+use kontiki_store::{Service, kv::Kv};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +55,9 @@ pub struct Credentials {
 ///
 /// Every file is read before the store starts, so an invalid one leaves the data directory untouched.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
-    let api = prepare(options)?.start_store().await?.start_api(&cancel).await?;
+    let member = prepare(options)?.start_store().await?;
+    let kv = Arc::new(member.store.clone());
+    let api = member.start_api(kv, &cancel).await?;
     if api.serve(&cancel).await? == Exit::Removed {
         tracing::warn!("this member was permanently removed from the store; shutting down");
     }
@@ -94,7 +96,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    pub(crate) async fn start_api(self, cancel: &CancellationToken) -> Result<Started> {
+    /// `kv` is the API server's view of this member.
+    pub(crate) async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
         let store = self.store;
         if store.is_restored() {
             tokio::select! {
@@ -107,7 +110,7 @@ impl Member {
         kontiki_controllers::metrics::register(&mut metrics);
         kontiki_scheduler::metrics::register(&mut metrics);
         kontiki_client::metrics::register(&mut metrics);
-        let api_server = self.api_server.start(Arc::new(store.clone()), metrics, cancel).await?;
+        let api_server = self.api_server.start(kv, metrics, cancel).await?;
         self.components.start(&api_server.handle, cancel);
         Ok(Started { store, api_server })
     }

@@ -3,6 +3,7 @@
 pub mod cert;
 pub mod kubeconfig;
 pub mod member;
+pub mod secrets;
 pub mod token;
 
 use std::{path::PathBuf, time::Duration};

@@ -3,6 +3,7 @@
 mod connection;
 pub mod health;
 pub mod local;
+mod secrets;
 mod users;
 
 use std::time::Duration;

@@ -21,7 +21,7 @@ use serde_json::Value;
 pub(super) use self::members::of_store;
 use self::rate_limit::RateLimit;
 use super::{
-    keys,
+    encryption, keys,
     protocol::{self, Info, ServerStatus},
     server::Running,
 };
@@ -56,7 +56,8 @@ impl Routes {
 
     fn status(&self) -> ServerStatus {
         let leader = self.running.store.leadership().borrow().leader_id;
-        let problems = self.running.problems.lock().values().flatten().cloned().collect();
+        let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
+        problems.extend(encryption::decryption_problem(&self.running));
         ServerStatus { leader, revision: self.running.store.revision(), problems }
     }
 
@@ -68,6 +69,14 @@ impl Routes {
             ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
             ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
             ("GET", protocol::STATUS, _) => encode(self.status()),
+            ("GET", protocol::KEY_ROTATION, _) => {
+                let rotation = encryption::status(&self.running).await.map_err(unavailable)?;
+                encode(rotation.ok_or_else(|| Status::failure(404, "NotFound", "the encryption key was never rotated"))?)
+            }
+            ("POST", protocol::KEY_ROTATION, _) => {
+                let started = encryption::start(&self.running).await.map_err(unavailable)?;
+                encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
+            }
             ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
             ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
             ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),

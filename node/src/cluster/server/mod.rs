@@ -30,6 +30,7 @@ pub use self::{enrollment::enroll, reset::reset};
 use super::{
     agent::Identity,
     certificates::Validity,
+    encryption,
     join_client::Join,
     protocol,
     routes::Routes,
@@ -130,6 +131,9 @@ pub struct Created {
 pub(super) struct Running {
     pub server: Enrolled,
     pub store: kontiki_store::Handle,
+    pub api: Handle,
+    /// False if the API server has the operator's own EncryptionConfiguration.
+    pub manages_encryption: bool,
     /// An in-process client with all permissions.
     pub client: Client,
     /// The latest rotation, once it has been read.
@@ -185,13 +189,17 @@ impl Enrolled {
     ) -> Result<()> {
         // The VIP and 127.0.0.1 have to reach the API too.
         options.api_server.entrances.address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
         let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
         let store = member.store.clone();
-        let api = member.start_api(&cancel).await?;
+        encryption::catch_up(&self, &store).await;
+        let api = member.start_api(encryption::fence::around(store.clone()), &cancel).await?;
         let running = Arc::new(Running {
             client: client::in_process_admin(api.handle()),
+            api: api.handle().clone(),
+            manages_encryption,
             server: self,
             store,
             rotation: Mutex::default(),
@@ -233,6 +241,7 @@ async fn run_agent(
     api: Handle,
     cancel: CancellationToken,
 ) -> Result<()> {
+    agent::warn_if_rotation_is_ignored(&agent.options, true);
     // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
     drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
     if let Err(error) = agent::run_with(agent.options, transport, cancel.child_token(), agent.machine_stops).await {

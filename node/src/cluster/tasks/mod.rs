@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    encryption,
     server::{Created, Running, check_epoch},
     sleep_with_jitter,
 };
@@ -39,6 +40,7 @@ pub(super) async fn run(
     }
     tasks.spawn(upkeep::renew_certificates(Arc::clone(&running)));
     tasks.spawn(upkeep::remember_servers(Arc::clone(&running), agent.clone()));
+    tasks.spawn(encryption::run(Arc::clone(&running)));
     tasks.spawn(learners::run(Arc::clone(&running)));
     let with_api = async {
         api.bootstrapped().await;
@@ -70,7 +72,7 @@ async fn watch_epoch(running: &Running) -> Result<()> {
 }
 
 impl Running {
-    fn is_leader(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.store.leadership().borrow().leader_id == Some(self.store.member_id())
     }
 

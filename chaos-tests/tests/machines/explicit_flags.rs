@@ -1,0 +1,26 @@
+//! What a cluster with the operator's own certificates and keys refuses or warns about.
+
+use anyhow::{Result, ensure};
+use kontiki_chaos_tests::host::Host;
+
+use crate::{explicit::Explicit, wait};
+
+pub fn limits(host: &Host) -> Result<()> {
+    let mut cluster = Explicit::new(host, "rotateCertificates: true\n")?;
+    (0..3).try_for_each(|index| cluster.start_server(index))?;
+    (0..3).try_for_each(|index| cluster.wait_ready(index))?;
+    cluster.start_agent()?;
+    let kubectl = cluster.kubectl(0)?;
+    wait("the agent registers", || kubectl.get(&["node", "agent"]))?;
+    ensure!(cluster.agent.log().contains("rotateCertificates: true has no effect"), "{}", cluster.agent.log());
+
+    let rotate = format!("secrets rotate-key --kubeconfig {}/s1.kubeconfig", host.directory().display());
+    cluster.servers[0].fails(&rotate, "rotate the key by editing the file that --encryption-provider-config names")?;
+
+    // A member that has forgotten its vote must not return under its old ID.
+    let rejoin = format!("{} --initial-cluster-state existing", cluster.server_line(2));
+    let wiped = &mut cluster.servers[2];
+    wiped.lose_disk()?;
+    wiped.boot()?;
+    wiped.fails(&rejoin, "has already been bootstrapped, but its data is missing")
+}

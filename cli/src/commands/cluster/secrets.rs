@@ -1,0 +1,75 @@
+//! `kontiki secrets`: rotates the key that encrypts Secrets at rest.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use kontiki_deploy::output;
+use kontiki_node::cluster::{
+    operator::Cluster,
+    protocol::{KeyRotation, RotationStep},
+};
+
+use super::printable;
+
+/// How long a server may take before it is named, and the least time between two lines of progress.
+const DETAIL_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Encrypt all Secrets with a new key and remove the old one from every server; safe to interrupt
+    RotateKey {
+        /// How long to wait without progress; the servers continue the rotation afterwards
+        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        timeout: Duration,
+    },
+}
+
+pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
+    let Command::RotateKey { timeout } = command;
+    let mut printer = Printer::default();
+    let rotated = cluster.rotate_key(timeout, |rotation, unchanged_for| printer.print(rotation, unchanged_for)).await;
+    let key =
+        rotated.map_err(|error| if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) })?;
+    output::line(format_args!("all Secrets are encrypted with {}", printable(&key)))
+}
+
+/// Prints each step once, also one that began and ended between two polls.
+#[derive(Default)]
+struct Printer {
+    /// The key and the step that were printed last.
+    printed: Option<(String, RotationStep)>,
+    detail: Option<(String, std::time::Instant)>,
+}
+
+impl Printer {
+    fn print(&mut self, rotation: &KeyRotation, unchanged_for: Duration) -> Result<()> {
+        let KeyRotation { key, step, started, .. } = rotation;
+        let last = self.printed.replace((key.clone(), *step)).filter(|(printed, _)| printed == key).map(|(_, step)| step);
+        let resumes = last.is_none() && !rotation.is_new;
+        if resumes {
+            output::line(format_args!("following the rotation that began at {started:.0}"))?;
+        }
+        let key = printable(key);
+        let steps = [
+            (RotationStep::Adding, format!("adding {key} to every server")),
+            (RotationStep::Switching, format!("switching every server to {key}")),
+            (RotationStep::Rewriting, "re-encrypting the Secrets".to_owned()),
+            (RotationStep::Removing, "removing the old key from every server".to_owned()),
+        ];
+        for (number, (listed, text)) in (1..).zip(steps) {
+            if listed == *step && resumes || listed <= *step && Some(listed) > last && !resumes {
+                output::line(format_args!("[{number}/4] {text}"))?;
+            }
+        }
+        let detail = match rotation.progress {
+            Some((checked, total)) => format!("{checked} of {total}"),
+            None if unchanged_for < DETAIL_INTERVAL || rotation.waiting_for.is_empty() => return Ok(()),
+            None => format!("waiting for {}", printable(&rotation.waiting_for.join(", "))),
+        };
+        if self.detail.as_ref().is_none_or(|(printed, at)| *printed != detail && at.elapsed() >= DETAIL_INTERVAL) {
+            output::line(format_args!("      {detail}"))?;
+            self.detail = Some((detail, std::time::Instant::now()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,43 @@
+//! Warns about a KubeletConfiguration whose `rotateCertificates` contradicts how the agent got its certificate.
+//!
+//! The field cannot be refused, because kubeadm always sets it and released command lines must keep starting.
+
+use serde_norway::Value;
+
+use super::Options;
+
+/// `renews` is whether the agent joined its cluster and therefore renews its certificate.
+pub(crate) fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
+    // An invalid file is reported when the kubelet reads it.
+    let Some(path) = &options.kubelet_config else { return };
+    if let Some(warning) = std::fs::read(path).ok().and_then(|text| warning(&text, renews)) {
+        tracing::warn!("{}: {warning}", path.display());
+    }
+}
+
+fn warning(configuration: &[u8], renews: bool) -> Option<&'static str> {
+    match (serde_norway::from_slice::<Value>(configuration).ok()?.get("rotateCertificates")?.as_bool()?, renews) {
+        (true, false) => Some(
+            "rotateCertificates: true has no effect with --cert-file: replace that file and --key-file before the certificate \
+             expires, and the agent reloads them; only an agent that was started with --join renews its own",
+        ),
+        (false, true) => {
+            Some("rotateCertificates: false has no effect: a node that joined its cluster always renews its certificate")
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_contradiction_is_reported() {
+        for renews in [false, true] {
+            assert!(warning(format!("rotateCertificates: {}", !renews).as_bytes(), renews).is_some());
+            assert!(warning(format!("rotateCertificates: {renews}").as_bytes(), renews).is_none());
+            assert!(warning(b"maxPods: 10", renews).is_none());
+        }
+    }
+}

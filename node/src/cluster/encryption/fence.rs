@@ -1,0 +1,129 @@
+//! The API server's view of the store, in which a write with a fenced encryption key fails.
+//!
+//! A request may be encrypted before its server switches keys and reach the store after the rewrite, and a server may start with
+//! an outdated file. Either would store a Secret that no server can decrypt, so the check is part of the write's transaction.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use kontiki_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+use kontiki_store::{
+    error::Error,
+    kv::{Kv, Leadership},
+};
+use tokio::sync::{mpsc, watch};
+
+use super::{keyring, storage};
+
+/// The store key whose existence fences the encryption key `name`.
+pub(super) fn marker(name: &str) -> String {
+    format!("/kontiki/encryption/fenced/{name}")
+}
+
+/// Wraps the store for an API server, which writes objects only with transactions.
+pub fn around(store: impl Kv) -> Arc<dyn Kv> {
+    Arc::new(Fenced(store))
+}
+
+struct Fenced<S>(S);
+
+fn encryption_key(request: &pb::TxnRequest) -> Option<&str> {
+    request.success.iter().find_map(|operation| match &operation.request {
+        Some(Request::RequestPut(put)) => keyring::key_name(&put.value),
+        _ => None,
+    })
+}
+
+#[async_trait]
+impl<S: Kv> Kv for Fenced<S> {
+    async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        let Some(marker) = encryption_key(&request).map(marker) else { return self.0.txn(request).await };
+        let outer = self.0.txn(storage::transaction(vec![storage::is_at(marker, 0)], vec![Request::RequestTxn(request)])).await?;
+        match outer.responses.into_iter().next().and_then(|operation| operation.response) {
+            Some(Response::ResponseTxn(inner)) => Ok(pb::TxnResponse { header: outer.header, ..inner }),
+            // The API server responds with 503 to an error that contains "unavailable".
+            _ => Err(Error::Internal("writing Secrets is unavailable until this server loads the new encryption key".to_owned())),
+        }
+    }
+
+    async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        self.0.range(request).await
+    }
+
+    async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
+        self.0.put(request).await
+    }
+
+    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+        self.0.delete_range(request).await
+    }
+
+    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+        self.0.compact(request).await
+    }
+
+    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+        self.0.watch(request).await
+    }
+
+    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+        self.0.lease_grant(request).await
+    }
+
+    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+        self.0.lease_revoke(request).await
+    }
+
+    async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
+        self.0.lease_keep_alive(id).await
+    }
+
+    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+        self.0.lease_time_to_live(request).await
+    }
+
+    async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
+        self.0.lease_leases().await
+    }
+
+    async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
+        self.0.member_list().await
+    }
+
+    async fn status(&self) -> Result<pb::StatusResponse, Error> {
+        self.0.status().await
+    }
+
+    async fn read_index(&self) -> Result<i64, Error> {
+        self.0.read_index().await
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.0.leadership()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_apiserver::storage::store_failure;
+    use kontiki_store::memory::MemoryStore;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_writes_with_a_fenced_key_fail() {
+        let store = around(MemoryStore::new());
+        let create = |key: &'static str, value: &'static str| {
+            store.txn(storage::transaction(vec![storage::is_at(key, 0)], vec![storage::put(key, value)]))
+        };
+        let created = create("a", "k8s:enc:aesgcm:v1:old:data").await.unwrap();
+        assert!(created.succeeded && created.header.unwrap().revision > 0);
+        assert!(!create("a", "k8s:enc:aesgcm:v1:old:data").await.unwrap().succeeded);
+
+        store.put(pb::PutRequest { key: marker("old").into(), ..Default::default() }).await.unwrap();
+        assert_eq!(store_failure(&create("b", "k8s:enc:aesgcm:v1:old:data").await.unwrap_err()).code, 503);
+        assert!(create("b", "k8s:enc:aesgcm:v1:older:data").await.unwrap().succeeded);
+        assert!(create("c", "{}").await.unwrap().succeeded);
+    }
+}
