@@ -69,6 +69,11 @@ end-to-end: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples
 	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
+# Upgrades from the last release, which the first run builds from git history.
+.PHONY: test-upgrade
+test-upgrade: setup-test build
+	@released="$$(tools/released-build.sh)" && $(CLUSTERS) KONTIKI_RELEASED_BINARY="$$released" $(TESTS) --test long_upgrade
+
 # The release binary in a stock Debian virtual machine. DEBIAN=13 chooses the release; ARGS= passes options to tools/test-vm.sh.
 TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)
 
@@ -106,7 +111,7 @@ chaos: build
 lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/test-vm.sh tools/vm/*.sh
-	shellcheck tools/dist.sh tools/deb/* tools/test-install.sh
+	shellcheck tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources

@@ -1,0 +1,90 @@
+//! `kontiki up` takes over a local cluster that the released build created and is running.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::{binary, text},
+    host::{Host, TINY},
+    kubectl::Kubectl,
+    suites::Test,
+    tiny_image::TinyImage,
+};
+use serde_json::json;
+
+use crate::{released_binary, wait};
+
+pub const TESTS: &[(&str, Test)] = &[("up_keeps_the_data_and_the_workloads", up_keeps_the_data_and_the_workloads)];
+
+fn up_keeps_the_data_and_the_workloads(host: &Host) -> Result<()> {
+    // Other tests may run the released binary at the same time, so this one's processes are recognized by a copy.
+    let released = host.directory().join("kontiki-released");
+    fs::copy(released_binary()?, &released)?;
+    wait("the copy can be executed", || run(host, &released, &["--version"]))?;
+    run(host, &released, &["up", "--servers", "3", "--agents", "1"])?;
+    host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
+    run(host, &released, &["image", "import", "tiny.tar"])?;
+    let kubectl = host.kubectl()?;
+    kubectl.run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
+    kubectl.run_with(&["create", "--validate=false", "-f", "-"], &database())?;
+    wait("the volume is written", || kubectl.run(&["exec", "database-0", "--", "sh", "-c", "echo kept > /data/file"]))?;
+    let objects = ["get", "secret/page", "deployment/web", "service/web", "pvc/data-database-0", "-o=jsonpath={..metadata.uid}"];
+    let before = kubectl.run(&objects)?;
+    workloads_run(&kubectl)?;
+    ensure!(processes_of(&released)? > 0);
+
+    host.kontiki(&["up"])?;
+    ensure!(processes_of(&released)? == 0 && processes_of(&binary().context("no binary")?)? > 0, "the released build still runs");
+    ensure!(kubectl.run(&objects)? == before);
+    workloads_run(&kubectl)?;
+    wait("the cluster is healthy", || host.kontiki(&["status"]))?;
+
+    host.kontiki(&["down", "--keep-data"])?;
+    host.kontiki(&["up"])?;
+    workloads_run(&kubectl).context("after a restart")
+}
+
+/// Runs another binary in the host's environment.
+fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(binary);
+    for (name, value) in host.command(&[]).get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    text(&command.args(arguments).current_dir(host.directory()).output()?)
+}
+
+fn database() -> String {
+    let mount = json!({ "name": "data", "mountPath": "/data" });
+    let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"], "volumeMounts": [mount] });
+    let claim = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    let labels = json!({ "app": "database" });
+    let pod = json!({ "terminationGracePeriodSeconds": 1, "containers": [container] });
+    let spec = json!({
+        "serviceName": "database",
+        "selector": { "matchLabels": labels },
+        "template": { "metadata": { "labels": labels }, "spec": pod },
+        "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": claim }],
+    });
+    json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "database" }, "spec": spec }).to_string()
+}
+
+/// The volume has its file, and the Service responds with the contents of the Secret.
+fn workloads_run(kubectl: &Kubectl) -> Result<()> {
+    wait("the workloads run", || {
+        let output = kubectl.run(&["exec", "database-0", "--", "sh", "-c", "cat /data/file; timeout 5 wget -qO- http://web"])?;
+        ensure!(output == "kept\nhello", "{output}");
+        ensure!(kubectl.get(&["deployment", "web"])?["status"]["availableReplicas"] == 2);
+        Ok(())
+    })
+}
+
+/// Counts by inode, because a node sees the binary at another path.
+fn processes_of(binary: &Path) -> Result<usize> {
+    use std::os::unix::fs::MetadataExt;
+    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    let wanted = identity(binary)?;
+    Ok(fs::read_dir("/proc")?.flatten().filter(|entry| identity(&entry.path().join("exe")).ok() == Some(wanted)).count())
+}
