@@ -84,6 +84,12 @@ fn a_rotation_repairs_a_server_with_the_wrong_key(servers: &mut [Machine<'_>; 3]
     fs::write(first.data(FILE), &original)?;
 
     broken.stop(Signal::SIGTERM)?;
+    broken.shell(&format!("cp /var/lib/kontiki/{FILE} /run/own.yaml"))?;
+    broken.start(&format!("{join} --encryption-provider-config /run/own.yaml"))?;
+    wait("the server is ready", || broken.kubectl()?.run(&["get", "--raw", "/readyz"]))?;
+    broken.fails(ROTATE, "the cluster has its own --encryption-provider-config")?;
+
+    broken.stop(Signal::SIGTERM)?;
     fs::write(broken.data(FILE), original.replace(&old_secret, &BASE64_STANDARD.encode([7; 32])))?;
     broken.start(join)?;
     let kubectl = broken.kubectl()?;

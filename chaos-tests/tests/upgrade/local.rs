@@ -41,7 +41,20 @@ fn up_keeps_the_data_and_the_workloads(host: &Host) -> Result<()> {
 
     host.kontiki(&["down", "--keep-data"])?;
     host.kontiki(&["up"])?;
-    workloads_run(&kubectl).context("after a restart")
+    workloads_run(&kubectl).context("after a restart")?;
+    status_names_a_wrong_key(host)
+}
+
+fn status_names_a_wrong_key(host: &Host) -> Result<()> {
+    host.kontiki(&["node", "stop", "server-2"])?;
+    let file = host.state().join("nodes/server-2/etc/encryption.yaml");
+    fs::write(&file, fs::read_to_string(&file)?.replace("key1", "other"))?;
+    host.kontiki(&["node", "start", "server-2"])?;
+    wait("status names the server", || {
+        let status = host.kontiki(&["status"]).err().context("the cluster is healthy")?.to_string();
+        ensure!(status.contains("server-2 cannot decrypt its Secrets"), "{status}");
+        Ok(())
+    })
 }
 
 /// Runs another binary in the host's environment.

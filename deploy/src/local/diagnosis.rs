@@ -29,6 +29,8 @@ pub struct ObservedNode {
     pub process: Process,
     /// Whether its API server says that it is ready; of agents `false`.
     pub api_ready: bool,
+    /// Whether it is not ready because it cannot decrypt its Secrets.
+    pub cannot_decrypt: bool,
 }
 
 /// A node as the API tells of it.
@@ -137,6 +139,13 @@ fn servers(seen: &Observed, advice: &mut Vec<String>) -> String {
         ));
     }
     for server in servers.iter().filter(|server| server.process == Process::Running && !server.api_ready && alive >= needed) {
+        if server.cannot_decrypt {
+            advice.push(format!(
+                "{} cannot decrypt its Secrets: restore the cluster's pki/encryption.yaml, then run `kontiki up --name {}`",
+                server.node.name, seen.name
+            ));
+            continue;
+        }
         advice.push(format!(
             "{} is running but not ready: see `kontiki logs {} --name {}`",
             server.node.name, server.node.name, seen.name
@@ -195,7 +204,7 @@ mod tests {
     fn seen(name: &str, process: Process) -> ObservedNode {
         let role = if name.starts_with("server") { Role::Server } else { Role::Agent };
         let node = Node { name: name.into(), role, address: Ipv4Addr::LOCALHOST };
-        ObservedNode { node, process, api_ready: role == Role::Server && process == Process::Running }
+        ObservedNode { node, process, api_ready: role == Role::Server && process == Process::Running, cannot_decrypt: false }
     }
 
     fn ready(name: &str) -> NodeState {

@@ -28,7 +28,7 @@ pub fn observe(cluster: &str) -> Result<Observed> {
     let spec = provision::read_spec(&paths)?;
     let supervised = supervisor::running(&paths)?.is_some();
     let processes: Vec<(Node, Process)> = spec.nodes().into_iter().map(|node| (node.clone(), process(&paths, &node))).collect();
-    let alone = |(node, process)| ObservedNode { node, process, api_ready: false };
+    let alone = |(node, process)| ObservedNode { node, process, api_ready: false, cannot_decrypt: false };
     if !link::is_pinned(&paths.link()) {
         return Ok(Observed {
             name: cluster.to_owned(),
@@ -44,8 +44,10 @@ pub fn observe(cluster: &str) -> Result<Observed> {
     link::inside(&paths.link(), async move |_| {
         let asks = processes.into_iter().map(async |(node, process)| {
             let asked = node.role == Role::Server && process == Process::Running;
-            let api_ready = asked && probe.is_ready(SocketAddr::from((node.address, API_PORT))).await;
-            ObservedNode { node, process, api_ready }
+            let address = SocketAddr::from((node.address, API_PORT));
+            let api_ready = asked && probe.is_ready(address).await;
+            let cannot_decrypt = asked && !api_ready && probe.fails_only_to_decrypt(address).await;
+            ObservedNode { node, process, api_ready, cannot_decrypt }
         });
         let nodes: Vec<ObservedNode> = futures::future::join_all(asks).await;
         // One that stands still would be waited for.

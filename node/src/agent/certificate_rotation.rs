@@ -18,8 +18,8 @@ pub(crate) fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
 fn warning(configuration: &[u8], renews: bool) -> Option<&'static str> {
     match (serde_norway::from_slice::<Value>(configuration).ok()?.get("rotateCertificates")?.as_bool()?, renews) {
         (true, false) => Some(
-            "rotateCertificates: true has no effect with --cert-file: replace that file and --key-file before the certificate \
-             expires, and the agent reloads them; only an agent that was started with --join renews its own",
+            "rotateCertificates: true has no effect with --cert-file: the agent does not renew that certificate, and only reloads \
+             it when the file is replaced; an agent that was started with --join renews its own",
         ),
         (false, true) => {
             Some("rotateCertificates: false has no effect: a node that joined its cluster always renews its certificate")

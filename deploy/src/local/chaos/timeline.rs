@@ -109,6 +109,7 @@ mod tests {
             node: Node { name: name.into(), role, address: Ipv4Addr::LOCALHOST },
             process: Process::Running,
             api_ready: role == Role::Server,
+            cannot_decrypt: false,
         };
         let nodes = vec![seen("server-1", Role::Server), seen("agent-1", Role::Agent)];
         let ready = |name: &str| NodeState { name: name.into(), ready: true, ..NodeState::default() };

@@ -37,15 +37,24 @@ impl Probe {
 
     /// Whether `/readyz` answers 200 in time.
     pub async fn is_ready(&self, server: SocketAddr) -> bool {
-        matches!(tokio::time::timeout(DEADLINE, self.request(server)).await, Ok(Ok(StatusCode::OK)))
+        self.succeeds(server, "/readyz").await
     }
 
-    async fn request(&self, server: SocketAddr) -> Result<StatusCode> {
+    /// Whether undecryptable Secrets are the only reason why a server is not ready.
+    pub async fn fails_only_to_decrypt(&self, server: SocketAddr) -> bool {
+        self.succeeds(server, "/readyz?exclude=secrets-decryption").await && !self.is_ready(server).await
+    }
+
+    async fn succeeds(&self, server: SocketAddr, path: &str) -> bool {
+        matches!(tokio::time::timeout(DEADLINE, self.request(server, path)).await, Ok(Ok(StatusCode::OK)))
+    }
+
+    async fn request(&self, server: SocketAddr, path: &str) -> Result<StatusCode> {
         let stream = TcpStream::connect(server).await?;
         let stream = self.connector.connect(ServerName::IpAddress(server.ip().into()), stream).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
-        let request = Request::get("/readyz").header("host", "kontiki").body(Empty::<Bytes>::new())?;
+        let request = Request::get(path).header("host", "kontiki").body(Empty::<Bytes>::new())?;
         let response = sender.send_request(request).await;
         connection.abort();
         Ok(response?.status())

@@ -195,7 +195,9 @@ impl Enrolled {
         let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
         let store = member.store.clone();
         encryption::catch_up(&self, &store).await;
-        let api = member.start_api(encryption::fence::around(store.clone()), &cancel).await?;
+        // The operator's own keys may have the names of fenced ones.
+        let kv = if manages_encryption { encryption::fence::around(store.clone()) } else { Arc::new(store.clone()) };
+        let api = member.start_api(kv, &cancel).await?;
         let running = Arc::new(Running {
             client: client::in_process_admin(api.handle()),
             api: api.handle().clone(),
