@@ -3,9 +3,10 @@
 use std::{net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use kontiki_api::{field::FieldError, status::Status};
+use kontiki_proto::api::{Encoding, Outcome};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -33,6 +34,8 @@ pub struct Call {
     pub warnings: Warnings,
     /// The deadline; streaming sessions have none.
     pub until: Option<Instant>,
+    /// For the equivalent of a gRPC call, the encoding of the objects in its response.
+    pub grpc: Option<Encoding>,
 }
 
 impl Call {
@@ -51,6 +54,7 @@ impl Call {
             entry: None,
             warnings: Warnings::default(),
             until: None,
+            grpc: None,
         }
     }
 
@@ -76,6 +80,15 @@ impl Call {
         if let Some(entry) = &self.entry {
             entry.told(status);
         }
+    }
+
+    /// Attaches the outcome of an update to its response, for gRPC to return.
+    #[must_use]
+    pub fn with_outcome<B>(&self, outcome: Outcome, mut response: Response<B>) -> Response<B> {
+        if self.grpc.is_some() {
+            response.extensions_mut().insert(outcome);
+        }
+        response
     }
 
     /// Whether the `dryRun` query parameter is set.

@@ -143,6 +143,13 @@ impl Table {
         self.of_group(resource.key.group).iter().filter(|other| other.prefix == resource.prefix).copied()
     }
 
+    /// Whether a CRD of a group is waiting to be established.
+    #[must_use]
+    pub fn has_unserved(&self, group: &str) -> bool {
+        let mut definitions = self.definitions.values().map(|known| &known.definition);
+        definitions.any(|definition| definition.group == group && !definition.is_served && !definition.is_terminating)
+    }
+
     /// The served resources of a group.
     #[must_use]
     pub fn of_group(&self, group: &str) -> &[&'static Resource] {

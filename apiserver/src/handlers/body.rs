@@ -3,6 +3,7 @@
 use std::{borrow::Cow, time::Duration};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use http::header;
 use http_body_util::BodyExt;
 use kontiki_api::{
@@ -54,10 +55,17 @@ where
     let late = |_| Status::timeout("timed out reading the request body", 0);
     let received = tokio::time::timeout(BODY_DEADLINE, reading).await.map_err(late)?;
     if received.as_ref().is_err_and(|status| status.code == 413) {
-        // The task outlives this wait.
-        let _ = tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).await;
+        drain(body).await;
     }
     received
+}
+
+/// Discards the rest of a rejected body in a task, and waits briefly for the upload to end.
+pub(crate) fn drain<B>(body: B) -> impl Future<Output = ()> + Send
+where
+    B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
+{
+    tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).map(drop)
 }
 
 /// Reads the rest of a body. Dropping it resets the HTTP/2 stream or the HTTP/1.1 connection, and a client that is still sending
@@ -89,7 +97,7 @@ where
     Ok(None)
 }
 
-fn within_limit(bytes: usize) -> Result<(), Status> {
+pub(crate) fn within_limit(bytes: usize) -> Result<(), Status> {
     if bytes > BODY_BYTES_MAX { Err(Status::request_entity_too_large(BODY_BYTES_MAX)) } else { Ok(()) }
 }
 

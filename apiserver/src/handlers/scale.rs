@@ -16,6 +16,7 @@ use kontiki_api::{
     strategy::Column,
     table::{self, IncludeObject},
 };
+use kontiki_proto::api::Outcome as WriteOutcome;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -172,19 +173,23 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
             }
             Err(status) => Err(status),
         };
-        let shown = match &decided {
-            Ok(object) if request.dry_run => Some(scale_of(resource, object)),
-            _ => None,
-        };
+        let unstored = decided.as_ref().ok().filter(|_| request.dry_run).cloned();
         let committed = match decided {
             Ok(_) if request.dry_run => transaction.leave().await,
             decided => transaction.commit(decided.map(|object| Outcome::Store(object, Guard::default()))).await,
         };
-        match committed? {
+        let committed = committed?;
+        let is_unchanged = matches!(committed, Some(Written::Unchanged(_)));
+        match committed {
             None => {}
             Some(Written::Stored(encoded) | Written::Unchanged(encoded) | Written::Removed(encoded)) => {
-                let scale = shown.unwrap_or_else(|| scale_of(resource, &encoded.value()));
-                return encode::value_in(StatusCode::OK, &scale, &accepted);
+                let outcome = match &unstored {
+                    Some(object) => write::dry_run_outcome(call, &transaction, object).await?,
+                    None if is_unchanged => WriteOutcome::Unchanged,
+                    None => WriteOutcome::Updated,
+                };
+                let scale = scale_of(resource, &unstored.unwrap_or_else(|| encoded.value()));
+                return Ok(call.with_outcome(outcome, encode::value_in(StatusCode::OK, &scale, &accepted)?));
             }
             Some(Written::Taken(_)) => return Err(unexpected_conflict()),
         }

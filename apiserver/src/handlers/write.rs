@@ -9,6 +9,7 @@ use kontiki_api::{
     registry::Resource,
     status::{Status, StatusDetails},
 };
+use kontiki_proto::api::Outcome as WriteOutcome;
 use serde_json::Value;
 
 use super::{
@@ -25,7 +26,7 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Written, is_too_large, taken},
+    storage::{Guard, Outcome, Transaction, Written, is_too_large, taken},
 };
 
 /// How often another name is made up.
@@ -330,7 +331,7 @@ pub async fn change_with(
     let mut hooks = Hooks::of(server, &request);
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let mut has_owners = true;
-    let (written, shown) = loop {
+    let (written, shown, outcome) = loop {
         let mut decided = match compute(transaction.object()) {
             Ok(new) => change.decide(new, transaction.object(), &hooks).await,
             Err(status) => Err(status),
@@ -340,6 +341,7 @@ pub async fn change_with(
         }
         let shown = decided.as_ref().ok().filter(|_| request.dry_run);
         let shown = shown.map(|decided| (decided.object.clone(), transaction.resource_version()));
+        let is_removed = decided.as_ref().is_ok_and(|decided| decided.is_last);
         let committed = match decided {
             Ok(_) if request.dry_run => transaction.leave().await,
             Ok(Decided { object, guard, is_last: true }) => transaction.commit(Ok(Outcome::Remove(object, guard))).await,
@@ -354,8 +356,14 @@ pub async fn change_with(
         match committed? {
             None => {}
             Some(Written::Taken(refusals)) => hooks.retry_update(request.name, refusals).await?,
-            Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => break (encoded, shown),
+            Some(Written::Stored(encoded)) => break (encoded, shown, WriteOutcome::Updated),
+            Some(Written::Unchanged(encoded)) if !is_removed => break (encoded, shown, WriteOutcome::Unchanged),
+            Some(Written::Removed(encoded) | Written::Unchanged(encoded)) => break (encoded, shown, WriteOutcome::Deleted),
         }
+    };
+    let outcome = match &shown {
+        Some((object, _)) if outcome == WriteOutcome::Unchanged => dry_run_outcome(call, &transaction, object).await?,
+        _ => outcome,
     };
     let shown = match shown {
         Some((object, version)) => {
@@ -364,5 +372,15 @@ pub async fn change_with(
         }
         None => written,
     };
-    encode::object(StatusCode::OK, resource, &shown, &accepted, encode::include_object(&call.info)?)
+    let response = encode::object(StatusCode::OK, resource, &shown, &accepted, encode::include_object(&call.info)?)?;
+    Ok(call.with_outcome(outcome, response))
+}
+
+/// What storing `object` would have done. It may call a conversion webhook, so it is determined only for gRPC, which returns it.
+pub(super) async fn dry_run_outcome(call: &Call, transaction: &Transaction<'_>, object: &Value) -> Result<WriteOutcome, Status> {
+    if call.grpc.is_none() {
+        return Ok(WriteOutcome::Unspecified);
+    }
+    let is_unchanged = Box::pin(transaction.is_unchanged_by(object.clone())).await?;
+    Ok(if is_unchanged { WriteOutcome::Unchanged } else { WriteOutcome::Updated })
 }

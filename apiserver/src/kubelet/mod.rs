@@ -299,7 +299,7 @@ pub async fn port_forward(server: &ApiServer, call: &Call, options: &Value) -> R
     join(server, call, &target, &path, &query).await
 }
 
-/// Joins the connection to the kubelet's.
+/// Joins the client's connection to the kubelet's. A gRPC call receives the kubelet's connection as a response extension.
 async fn join(
     server: &ApiServer,
     call: &Call,
@@ -308,9 +308,10 @@ async fn join(
     query: &[(&str, String)],
 ) -> Result<Response<Body>, Status> {
     let client = client(server)?;
-    let Some(upgrade) = call.upgrade.lock().take().filter(|_| call.headers.contains_key(header::UPGRADE)) else {
+    let upgrade = call.upgrade.lock().take().filter(|_| call.headers.contains_key(header::UPGRADE));
+    if upgrade.is_none() && call.grpc.is_none() {
         return Err(Status::bad_request("Upgrade request required"));
-    };
+    }
     let mut headers = HeaderMap::new();
     for (name, value) in &call.headers {
         let passed = [header::CONNECTION, header::UPGRADE].contains(name);
@@ -325,6 +326,13 @@ async fn join(
         return turned_down(response).await;
     }
     let far = hyper::upgrade::on(&mut response);
+    let mut answer = Response::new(crate::response::full(Bytes::new()));
+    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *answer.headers_mut() = response.headers().clone();
+    let Some(upgrade) = upgrade else {
+        answer.extensions_mut().insert(far);
+        return Ok(answer);
+    };
     call.spawn_session(async move {
         match tokio::try_join!(upgrade, far) {
             Ok((near, far)) => {
@@ -334,9 +342,6 @@ async fn join(
             Err(error) => tracing::debug!(%error, "cannot upgrade the streaming connection"),
         }
     });
-    let mut answer = Response::new(crate::response::full(Bytes::new()));
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *answer.headers_mut() = response.headers().clone();
     Ok(answer)
 }
 

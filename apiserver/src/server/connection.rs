@@ -170,9 +170,10 @@ impl Session {
             Err(status) => {
                 let info = RequestInfo::parse(request.method(), request.uri());
                 server.record_stranger(&info, request.headers(), self.address.map(|address| address.ip()));
-                return response::status(&status);
+                return if grpc::is_grpc(&request) { grpc::error_response(&status) } else { response::status(&status) };
             }
         };
+        grpc::keep_credentials(&mut request, &self.client);
         server.authenticator.clear_headers(request.headers_mut());
         let mut answer = self.answer_user(user, notes, request).await;
         if let Some(warning) = warning {

@@ -31,6 +31,9 @@ const PRIORITY_LEVEL_UID: &str = "x-kubernetes-pf-prioritylevel-uid";
 /// Records a failure in the audit event and encodes it in the media type that the client accepts.
 fn error_response(call: &Call, status: &Status) -> Response<Body> {
     call.record_status(status);
+    if call.grpc.is_some() {
+        return response::status(status);
+    }
     encode::status(status, &negotiate::accept_status(&call.headers))
 }
 
@@ -128,6 +131,10 @@ impl ApiServer {
             && !call.info.method.is_safe()
         {
             call.body = body::receive(coming).await?;
+        }
+        // The body of a gRPC call has arrived with its message.
+        if call.grpc.is_some() {
+            body::within_limit(call.body.len())?;
         }
         audit::record_body(call);
         Ok(())

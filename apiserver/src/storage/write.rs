@@ -311,6 +311,12 @@ impl Transaction<'_> {
         Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
     }
 
+    /// Whether committing `object` would write nothing. For a dry run, after [`Self::leave`].
+    pub async fn is_unchanged_by(&self, object: Value) -> Result<bool, Status> {
+        let (_, stored) = self.storage.both_bytes(self.resource, object).await?;
+        Ok(self.current.object.is_stored_as(&stored) && !self.current.stale)
+    }
+
     /// A refusal that names the object.
     fn refusal(&self, make: fn(&str, &str, &str) -> Status) -> Status {
         make(self.resource.key.group, self.resource.key.plural, self.key.rsplit('/').next().unwrap_or_default())

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cache::{CachedObject, Event},
+    grpc::EventWriter,
     handlers::encode::{self, Source},
     limits::WATCH_PIECE_BYTES,
     negotiate::{Accepted, Encoding, Form},
@@ -39,10 +40,19 @@ pub(super) struct Frames {
     written: Vec<u8>,
     /// How many are about to be written.
     expected: usize,
+    /// Set if the frames are gRPC messages.
+    grpc: Option<EventWriter>,
+    /// The resource version of the event that is being written.
+    resource_version: i64,
 }
 
 impl Frames {
-    pub(super) fn new(resource: &'static Resource, accepted: Accepted, include: IncludeObject) -> Self {
+    pub(super) fn new(
+        resource: &'static Resource,
+        accepted: Accepted,
+        include: IncludeObject,
+        grpc: Option<EventWriter>,
+    ) -> Self {
         // An event is one line.
         Self {
             resource,
@@ -51,6 +61,8 @@ impl Frames {
             columns_sent: false,
             written: Vec::new(),
             expected: 0,
+            grpc,
+            resource_version: 0,
         }
     }
 
@@ -81,6 +93,7 @@ impl Frames {
 
     /// Progress: everything up to a revision was sent. `initial_end` marks the end of the state.
     pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) {
+        self.resource_version = revision;
         let mut metadata = json!({ "resourceVersion": revision.to_string() });
         if initial_end {
             metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
@@ -91,10 +104,14 @@ impl Frames {
 
     /// Why the watch ends.
     pub(super) fn error(&mut self, status: &Status) {
-        self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default());
+        match &self.grpc {
+            Some(writer) => writer.fail(status),
+            None => self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default()),
+        }
     }
 
     fn object(&mut self, event_type: &str, object: Source<'_>) {
+        self.resource_version = object.encoded().resource_version();
         match object.without_decoding(self.resource, &self.accepted) {
             Some(bytes) => self.write(event_type, &bytes, self.accepted.encoding),
             None => self.value(event_type, object.encoded().value()),
@@ -131,6 +148,9 @@ impl Frames {
             self.written.reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_PIECE_BYTES));
         }
         self.expected = self.expected.saturating_sub(1);
+        if let Some(writer) = &self.grpc {
+            return writer.write(&mut self.written, event_type, object, self.resource_version);
+        }
         if encoding == Encoding::Protobuf {
             return protobuf::put_watch_frame(&mut self.written, event_type, object);
         }

@@ -30,8 +30,9 @@ use self::{
 use super::encode;
 use crate::{
     cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription, decode_object},
+    grpc::EventWriter,
     limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_rest},
-    negotiate,
+    negotiate::{self, Form},
     response::{self, Body, Made},
     service::{ApiServer, Call},
     storage::{Storage, keys},
@@ -78,6 +79,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let socket = websocket::offered(call)?;
     let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
     let namespace = info.namespace_of(resource);
+    let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
     let watch = Watch {
         storage: server.storage.clone(),
         cache: Arc::clone(&cache),
@@ -86,7 +88,7 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         interest: Interest::of(resource, namespace, &options.labels, &options.fields),
         labels: options.labels,
         fields: options.fields,
-        frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?),
+        frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone()),
         bookmarks: options.bookmarks,
         deadline: Instant::now() + options.timeout,
         sender,
@@ -128,7 +130,11 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         return Ok(socket.serve(call, receiver, &accepted));
     }
     let body = response::stream(Made::new(follow, receiver));
-    Ok(response::with_body(StatusCode::OK, frames::media_type(&accepted), body))
+    let mut response = response::with_body(StatusCode::OK, frames::media_type(&accepted), body);
+    if let Some(writer) = grpc {
+        response.extensions_mut().insert(writer);
+    }
+    Ok(response)
 }
 
 /// A watch that began at a version of which too little is left.

@@ -1,0 +1,204 @@
+//! `Logs`, `Exec` and `Attach`, and the connection to a kubelet that `PortForward` shares.
+//!
+//! The API server is the kubelet's client here. Exec and attach use the WebSocket protocol `v5.channel.k8s.io`, in which the
+//! first byte of a message is its channel. Nothing is queued: each side is read only as fast as the other one accepts data.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures::{
+    SinkExt, Stream, StreamExt, TryStreamExt,
+    stream::{SplitSink, SplitStream},
+};
+use http::{HeaderValue, Method, header};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use kontiki_api::status::Status;
+use kontiki_proto::api::{self as pb, exec_request::Message as Input, exec_response::Message as Output};
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Message,
+        protocol::{Role, WebSocketConfig},
+    },
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    reply::{self, Reply},
+    requests::Requests,
+    rest::{self, Caller, RestRequest},
+    status,
+};
+use crate::response::Body;
+
+const STDIN: u8 = 0;
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const RESULT: u8 = 3;
+const RESIZE: u8 = 4;
+/// Closes the channel that the next byte names.
+const CLOSE: u8 = 255;
+/// Size of the chunks in which input is sent to a kubelet.
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
+/// Largest message from a kubelet, which writes chunks of the same size.
+pub(super) const KUBELET_MESSAGE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) type Connection = TokioIo<Upgraded>;
+type Socket = WebSocketStream<Connection>;
+
+pub(super) fn subresource(namespace: String, subresource: &str) -> Result<pb::Resource, Status> {
+    if namespace.is_empty() {
+        return Err(Status::bad_request("namespace is required"));
+    }
+    let (version, resource) = ("v1".to_owned(), "pods".to_owned());
+    Ok(pb::Resource { group: String::new(), version, resource, namespace, subresource: subresource.to_owned() })
+}
+
+pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Reply, Status> {
+    let resource = subresource(request.namespace, "log")?;
+    let rest = RestRequest::stream(Method::GET, &resource, &request.pod)?
+        .parameter("container", &request.container)
+        .flag("follow", request.follow)
+        .flag("previous", request.previous)
+        .flag("timestamps", request.timestamps)
+        .number("tailLines", request.tail_lines)
+        .number("sinceSeconds", request.since_seconds)
+        .parameter("sinceTime", &request.since_time)
+        .number("limitBytes", request.limit_bytes);
+    let body = caller.send(rest).await?.into_body();
+    let chunks = futures::stream::try_unfold(body, |mut body| async move {
+        let chunk = rest::next_chunk(&mut body).await?;
+        Ok::<_, Status>(chunk.map(|chunk| (chunk, body)))
+    });
+    Ok(Reply::until_shutdown(caller.server(), chunks.map_ok(|data| reply::frame(&pb::LogsResponse { data }))))
+}
+
+/// Sends an upgrade request and returns the connection to the kubelet. The audit event completes when the body is dropped.
+pub(super) async fn connect(caller: &Caller, request: RestRequest<'_>) -> Result<(Connection, Body), Status> {
+    let request = request.header(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    let (mut head, body) = caller.send(request).await?.into_parts();
+    let upgrade =
+        head.extensions.remove::<OnUpgrade>().ok_or_else(|| Status::internal_error("the connection was not upgraded"))?;
+    Ok((TokioIo::new(upgrade.await.map_err(disconnected)?), body))
+}
+
+pub(super) fn disconnected(cause: impl std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("lost the connection to the kubelet: {cause}"))
+}
+
+/// Joins the two directions of a session. `input` runs in its own task, so that it proceeds while the client does not read, and
+/// its error ends the call. The session lasts as long as `output`.
+pub(super) fn relay(
+    caller: &Caller,
+    audited: Body,
+    input: impl Future<Output = Result<(), Status>> + Send + 'static,
+    output: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+) -> Reply {
+    let state = (output.boxed(), Some(AbortOnDropHandle::new(tokio::spawn(input))), audited);
+    let messages = futures::stream::try_unfold(state, |(mut output, mut input, audited)| async move {
+        let message = loop {
+            let Some(task) = &mut input else { break output.next().await };
+            tokio::select! {
+                biased;
+                joined = task => joined.map_err(|error| Status::internal_error(error.to_string()))??,
+                message = output.next() => break message,
+            }
+            input = None;
+        };
+        Ok::<_, Status>(message.transpose()?.map(|message| (message, (output, input, audited))))
+    });
+    Reply::until_shutdown(caller.server(), messages)
+}
+
+/// Serves `Exec` or `Attach`, as `kind` is `exec` or `attach`.
+pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'static str) -> Result<Reply, Status> {
+    let Some(Input::Start(start)) = requests.first::<pb::ExecRequest>().await?.message else {
+        return Err(Status::bad_request("the first message must be start"));
+    };
+    if kind == "attach" && !start.command.is_empty() {
+        return Err(Status::bad_request("attach does not take a command"));
+    }
+    let resource = subresource(start.namespace, kind)?;
+    let key = HeaderValue::try_from(STANDARD.encode(rand::random::<[u8; 16]>()));
+    let rest = RestRequest::stream(Method::POST, &resource, &start.pod)?;
+    let rest = start.command.iter().fold(rest, |rest, word| rest.argument("command", word));
+    let rest = rest
+        .parameter("container", &start.container)
+        .flag("stdin", start.stdin)
+        .flag("stdout", true)
+        .flag("stderr", !start.tty)
+        .flag("tty", start.tty)
+        .header(header::UPGRADE, HeaderValue::from_static("websocket"))
+        .header(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))
+        .header(header::SEC_WEBSOCKET_KEY, key.map_err(|error| Status::internal_error(error.to_string()))?)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("v5.channel.k8s.io"));
+    let (connection, audited) = connect(caller, rest).await?;
+    let limit = Some(KUBELET_MESSAGE_BYTES_MAX);
+    let config = WebSocketConfig::default().max_frame_size(limit).max_message_size(limit).max_write_buffer_size(16 << 20);
+    let (sink, source) = WebSocketStream::from_raw_socket(connection, Role::Client, Some(config)).await.split();
+    let output = futures::stream::try_unfold(Some(source), |source| async move {
+        let Some(mut source) = source else { return Ok(None) };
+        let message = next_output(&mut source).await?;
+        let source = (!matches!(message, Output::ExitCode(_))).then_some(source);
+        Ok::<_, Status>(Some((reply::frame(&pb::ExecResponse { message: Some(message) }), source)))
+    });
+    Ok(relay(caller, audited, send_input(requests, sink, start.stdin), output))
+}
+
+async fn send_input(mut requests: Requests, mut sink: SplitSink<Socket, Message>, mut is_open: bool) -> Result<(), Status> {
+    loop {
+        let request = requests.next::<pb::ExecRequest>().await?;
+        let is_last = request.is_none();
+        let (channel, data) = match request.map_or(Some(Input::CloseStdin(true)), |request| request.message) {
+            Some(Input::Stdin(data)) if is_open || data.is_empty() => (STDIN, data),
+            Some(Input::Stdin(_)) => return Err(Status::bad_request("stdin was not requested in start, or is closed")),
+            Some(Input::CloseStdin(true)) if is_open => {
+                is_open = false;
+                (CLOSE, Bytes::from_static(&[STDIN]))
+            }
+            Some(Input::CloseStdin(_)) => (CLOSE, Bytes::new()),
+            Some(Input::Resize(size)) => (RESIZE, terminal_size(size)?),
+            Some(Input::Start(_)) | None => return Err(Status::bad_request("expected stdin, close_stdin or resize")),
+        };
+        for chunk in data.chunks(CHUNK_BYTES) {
+            // The output side reports a lost connection, after the exit code if that has arrived.
+            if sink.send(Message::binary([&[channel][..], chunk].concat())).await.is_err() {
+                return Ok(());
+            }
+        }
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+fn terminal_size(pb::TerminalSize { width, height }: pb::TerminalSize) -> Result<Bytes, Status> {
+    if width.max(height) > u16::MAX.into() {
+        return Err(Status::bad_request(format!("invalid terminal size {width}x{height}")));
+    }
+    Ok(format!(r#"{{"Width":{width},"Height":{height}}}"#).into())
+}
+
+async fn next_output(source: &mut SplitStream<Socket>) -> Result<Output, Status> {
+    loop {
+        let message = source.next().await.ok_or_else(|| disconnected("the session ended without an exit code"))?;
+        let Message::Binary(bytes) = message.map_err(disconnected)? else { continue };
+        match bytes[..] {
+            [STDOUT, _, ..] => return Ok(Output::Stdout(bytes.slice(1..))),
+            [STDERR, _, ..] => return Ok(Output::Stderr(bytes.slice(1..))),
+            [RESULT, _, ..] => return exit_code(&bytes[1..]).map(Output::ExitCode),
+            _ => {}
+        }
+    }
+}
+
+/// Reads the Status with which a kubelet ends a session.
+fn exit_code(result: &[u8]) -> Result<i32, Status> {
+    let result: Status = serde_json::from_slice(result).map_err(status::malformed)?;
+    if result.status == "Success" {
+        return Ok(0);
+    }
+    let mut causes = result.details.iter().flat_map(|details| &details.causes);
+    let code = causes.find(|cause| cause.reason == "ExitCode").and_then(|cause| cause.message.parse().ok());
+    code.ok_or_else(|| Status { details: result.details, ..Status::failure(500, "InternalError", result.message) })
+}
