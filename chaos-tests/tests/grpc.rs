@@ -10,6 +10,8 @@ mod get;
 mod parity;
 #[path = "grpc/pods.rs"]
 mod pods;
+#[path = "grpc/server.rs"]
+mod server;
 #[path = "grpc/streams.rs"]
 mod streams;
 
