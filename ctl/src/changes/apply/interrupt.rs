@@ -4,6 +4,8 @@ use anyhow::{Context, Result};
 use futures::{FutureExt, future};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::output;
+
 /// The signals that were received. The default catches none.
 #[derive(Default)]
 pub struct Interrupts {
@@ -26,6 +28,19 @@ impl Interrupts {
         }
         future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
         self.has_occurred = true;
+    }
+
+    /// Completes `work` despite a first signal, because the result of an abandoned write is unknown. `None` after a second one.
+    pub async fn defer<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let twice = async {
+            self.next().await;
+            output::note("Finishing the writes in progress before restoring. Interrupt again to exit at once.");
+            self.next().await;
+        };
+        tokio::select! {
+            result = work => Some(result),
+            () = twice => None,
+        }
     }
 
     /// Whether any signal has arrived.

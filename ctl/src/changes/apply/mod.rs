@@ -32,6 +32,7 @@ use crate::{
     duration,
     manifest::Manifest,
     object::Object,
+    output,
     printers::OutputFlags,
     session::Session,
 };
@@ -114,7 +115,11 @@ impl Arguments {
         let mut interrupts = if self.atomic { Interrupts::catch()? } else { Interrupts::default() };
         let (mut applied, mut journal, mut entries) = (Applied::default(), Journal::default(), InOrder::default());
         for stage in stages::plan(&manifests, &session.namespace) {
-            let written = writer.apply(&stage.iter().map(|index| &manifests[*index]).collect::<Vec<_>>()).await;
+            let batch: Vec<&Manifest> = stage.iter().map(|index| &manifests[*index]).collect();
+            let Some(written) = interrupts.defer(Box::pin(writer.apply(&batch))).await else {
+                output::note("error: interrupted again; the objects were not restored");
+                return Ok(INTERRUPTED.into());
+            };
             let has_failed = written.iter().any(|entry| matches!(entry, Entry::Failed { .. }));
             if self.atomic {
                 written.iter().for_each(|entry| journal.record(entry));
