@@ -67,7 +67,8 @@ simulate: setup
 end-to-end: build
 	@tools/client-tools.sh >/dev/null
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples
-	@$(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
+	@KONTIKI_TEST_SEAWEEDFS="$$(tools/seaweedfs.sh)" && export KONTIKI_TEST_SEAWEEDFS && \
+	  $(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
 # Upgrades from the last release, which the first run builds from git history.
 .PHONY: test-upgrade
@@ -110,7 +111,7 @@ chaos: build
 
 lint: setup-test lint-python
 	cargo fmt --all --check
-	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/test-vm.sh tools/vm/*.sh
+	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/seaweedfs.sh tools/test-vm.sh tools/vm/*.sh
 	shellcheck tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings

@@ -19,6 +19,7 @@ pub mod node;
 pub mod plugin;
 pub mod process;
 pub mod registry;
+pub mod s3;
 pub mod scenario;
 pub mod storage_driver;
 pub mod store;

@@ -48,6 +48,8 @@ pub struct Machine<'a> {
     pub address: String,
     /// The `kontiki` that it runs; the build under test by default.
     pub binary: PathBuf,
+    /// Additional environment variables of the processes that start from now on.
+    pub environment: Vec<(&'static str, String)>,
     /// The `unshare` process and the PID of its child, the init.
     power: Option<(Running, i32)>,
     /// The `nsenter` process of the server or agent.
@@ -62,7 +64,8 @@ impl<'a> Machine<'a> {
             ip(&format!("address add {GATEWAY}/24 dev {BRIDGE}"))?;
         }
         let (address, binary) = (format!("192.0.2.{number}"), binary().context("no binary")?);
-        let mut machine = Self { host, name: name.to_owned(), address, binary, power: None, service: None };
+        let mut machine =
+            Self { host, name: name.to_owned(), address, binary, environment: Vec::new(), power: None, service: None };
         machine.boot()?;
         Ok(machine)
     }
@@ -145,7 +148,7 @@ impl<'a> Machine<'a> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &init.to_string(), "--net", "--pid", "--uts", "--mount"]).arg(program).stdin(Stdio::null());
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("HOME", "/run");
-        command.env("KONTIKI_CGROUP_ROOT", self.cgroup());
+        command.env("KONTIKI_CGROUP_ROOT", self.cgroup()).envs(self.environment.iter().cloned());
         Ok(command)
     }
 

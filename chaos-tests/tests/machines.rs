@@ -2,6 +2,8 @@
 //!
 //! Set `KONTIKI_TEST_LOGS` to a directory to keep the machines' logs.
 
+#[path = "machines/backups.rs"]
+mod backups;
 #[path = "machines/certificates.rs"]
 mod certificates;
 #[path = "common/explicit.rs"]
@@ -28,10 +30,13 @@ use kontiki_chaos_tests::{
     kubectl::programs,
     machine::Machine,
     registry::test_files,
+    s3::seaweedfs,
 };
 use libtest_mimic::{Arguments, Failed, Trial};
 
 type Test = fn(&Host) -> Result<()>;
+
+const S3_TEST: &str = "backups_go_to_s3_on_schedule_and_come_back";
 
 const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
@@ -40,6 +45,8 @@ const TESTS: &[(&str, Test)] = &[
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
+    ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
+    (S3_TEST, backups::s3),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
 ];
@@ -55,7 +62,8 @@ fn main() -> ExitCode {
     }
     let trial = |(name, test): (&str, Test)| {
         let run = move || Host::isolated(test).map_err(|error| Failed::from(format!("{error:#}")));
-        Trial::test(name, run).with_ignored_flag(!can_run)
+        let lacks_s3 = name == S3_TEST && seaweedfs().is_none() && std::env::var_os("CI").is_none();
+        Trial::test(name, run).with_ignored_flag(!can_run || lacks_s3)
     };
     libtest_mimic::run(&Arguments::from_args(), TESTS.iter().copied().map(trial).collect()).exit_code()
 }

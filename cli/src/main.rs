@@ -19,7 +19,7 @@ use kontiki_kubelet::open_files;
 use nix::sys::signal::SigSet;
 
 use crate::commands::{
-    cluster::{self, cert, kubeconfig, member, secrets, token},
+    cluster::{self, backup, cert, kubeconfig, member, secrets, token},
     node::Launch,
 };
 
@@ -58,6 +58,8 @@ enum Command {
     Token(cluster::Arguments<token::Command>),
     /// List or remove the servers of a cluster
     Member(cluster::Arguments<member::Command>),
+    /// Take, list and restore backups of a cluster
+    Backup(cluster::Arguments<backup::Command>),
     /// Show or renew the certificates of a cluster's machines
     Cert(cluster::Arguments<cert::Command>),
     /// Rotate the key that encrypts Secrets at rest
@@ -167,6 +169,7 @@ fn main() -> ExitCode {
         Command::NodeShutdown(arguments) => commands::install::shut_down(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Token(arguments) => arguments.run(token::run).map(|()| ExitCode::SUCCESS),
         Command::Member(arguments) => arguments.run(member::run).map(|()| ExitCode::SUCCESS),
+        Command::Backup(arguments) => backup::run(arguments).map(|()| ExitCode::SUCCESS),
         Command::Cert(arguments) => arguments.run(cert::run).map(|()| ExitCode::SUCCESS),
         Command::Secrets(arguments) => arguments.run(secrets::run).map(|()| ExitCode::SUCCESS),
         Command::Kubeconfig(arguments) => arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS),

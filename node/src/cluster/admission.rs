@@ -53,7 +53,9 @@ pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Tim
     if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
         return Ok(());
     }
-    let is_member = |record: &NodeRecord| owners.members.iter().any(|member| member.peer.ip() == record.address);
+    // A member has no name until it has started. After a restore, a member with another name may have the record's address.
+    let is_member =
+        |record: &NodeRecord| owners.members.iter().any(|member| member.name.is_empty() && member.peer.ip() == record.address);
     let is_free = match owners.record {
         _ if owners.members.iter().any(|member| member.name == *name) => false,
         Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => true,
@@ -151,6 +153,7 @@ mod tests {
             ("a learner's", Server, "new", Some(&joining), false, vec![member("", 2)], 9, false),
             ("its own before it lost its disk", Server, "new", Some(&server), true, vec![member("a", 1)], 9, true),
             ("a former server's", Server, "new", Some(&server), true, vec![member("b", 3)], 0, true),
+            ("a former server's whose address is reused", Server, "new", Some(&server), true, vec![member("b", 2)], 0, true),
             ("a former server's, for an agent", Agent, "new", Some(&server), true, vec![], 9, false),
             ("another server's address", Server, "new", None, false, vec![member("b", 1)], 0, false),
         ];

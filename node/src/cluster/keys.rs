@@ -58,7 +58,16 @@ pub fn replace_store_ca(pki: &Path) -> Result<()> {
 
 /// The keys as one JSON object, from file name to contents.
 pub fn export(pki: &Path) -> Result<Vec<u8>> {
-    let files = FILES.iter().map(|name| Ok((name, read_text(&pki.join(name))?))).collect::<Result<BTreeMap<_, _>>>()?;
+    export_with(pki, &[])
+}
+
+/// Like [`export`], with the contents of other files under the names in `replaced`.
+pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
+    let read = |name: &str| match replaced.iter().find(|(replaced, _)| *replaced == name) {
+        Some((_, path)) => read_text(path),
+        None => read_text(&pki.join(name)),
+    };
+    let files = FILES.iter().map(|name| Ok((name, read(name)?))).collect::<Result<BTreeMap<_, _>>>()?;
     Ok(serde_json::to_vec(&files)?)
 }
 

@@ -12,7 +12,7 @@ use std::{
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::settings::Settings;
+use super::{backup, settings::Settings};
 
 /// `GET`: [`Info`].
 pub const INFO: &str = "/kontiki/v1/info";
@@ -24,6 +24,8 @@ pub const RENEW: &str = "/kontiki/v1/renew";
 pub const MEMBERS: &str = "/kontiki/v1/members";
 /// `GET`: the latest [`KeyRotation`]. `POST`: starts one unless one is in progress, and returns it.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
+/// `GET`: a [`backup::Listing`] for each server, or with `?local=true` for this one. `POST`: a [`backup::Ticket`].
+pub const BACKUPS: &str = "/kontiki/v1/backups";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
 /// Carries a request as base64-encoded JSON.
@@ -66,7 +68,7 @@ pub struct Info {
     pub ca: String,
     /// The server's clock.
     pub time: Timestamp,
-    /// Counts the cluster's resets. A server with a lower epoch is no longer part of it.
+    /// Increases with each reset and restore. A server with a lower epoch is no longer part of it.
     pub epoch: u64,
     /// Addresses of the voting members.
     pub servers: Vec<IpAddr>,
@@ -199,6 +201,8 @@ pub struct ServerStatus {
     pub leader: Option<u64>,
     /// The store revision that it has applied.
     pub revision: i64,
+    /// The state of its backups.
+    pub backups: Option<backup::Status>,
     /// Failures of its background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
 }

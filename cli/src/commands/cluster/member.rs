@@ -55,6 +55,7 @@ pub async fn status(cluster: &Cluster) -> Result<ExitCode> {
             output::line(format_args!("certificates: the first expires at {expires:.0}, on {}", super::printable(name)))?;
         }
     }
+    super::backup::print_status(&observed.members)?;
     for problem in &problems {
         output::line(format_args!("  * {}", super::printable(problem)))?;
     }

@@ -1,5 +1,6 @@
 //! The commands that operate a cluster which was formed with `--cluster-init`. They reach it through a kubeconfig.
 
+pub mod backup;
 pub mod cert;
 pub mod kubeconfig;
 pub mod member;
@@ -30,7 +31,7 @@ impl<C: clap::Subcommand> Arguments<C> {
 }
 
 /// A duration as Go writes it, or a number of days such as `30d`.
-fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Result<Duration, String> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
         Some(days) => Ok(Duration::from_hours(24) * days),
         None => crate::api_flags::general::duration(text),

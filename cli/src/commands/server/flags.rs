@@ -8,6 +8,7 @@ use std::{
 
 use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
 
+use super::backup_flags::BackupFlags;
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
     commands::{join_flags::JoinFlags, node_flags::NodeFlags},
@@ -152,6 +153,8 @@ pub struct Arguments {
         env = "KONTIKI_ENABLE_BOOTSTRAP_TOKEN_AUTH"
     )]
     pub(super) enable_bootstrap_token_auth: bool,
+    #[command(flatten, next_help_heading = "Backups")]
+    pub(super) backups: BackupFlags,
     #[command(flatten, next_help_heading = "The server's node")]
     pub(super) node: NodeFlags,
     #[command(flatten, next_help_heading = "Explicit certificates and members, instead of --cluster-init or --join")]

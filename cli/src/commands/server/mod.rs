@@ -1,5 +1,6 @@
 //! `kontiki server`: a control-plane node that creates or joins a cluster, or whose flags name its members and certificates.
 
+mod backup_flags;
 mod flags;
 mod options;
 
@@ -16,7 +17,7 @@ use kontiki_node::{
 };
 
 pub use self::flags::Arguments;
-use self::{flags::ClusterFlags, options::Identity};
+use self::{backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
 use super::node_flags::{NodeFlags, until_sigpwr};
 use crate::config_file::FlagValues;
 
@@ -37,6 +38,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
         return runtime.block_on(run_in_cluster(arguments, flags, options, agent_runtime.as_ref()));
     }
     flags.refuse::<ClusterFlags>("requires --cluster-init or --join")?;
+    flags.refuse::<BackupFlags>("requires --cluster-init or --join")?;
     flags.refuse::<NodeFlags>("requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`")?;
     runtime.block_on(async {
         let cancel = super::until_signal()?;
@@ -66,8 +68,10 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
         addresses = if addresses.is_empty() { vec![address] } else { addresses };
     }
     let data_dir = arguments.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+    let data_dir = std::path::absolute(data_dir).context("--data-dir")?;
     Ok(cluster::server::Options {
-        data_dir: std::path::absolute(data_dir).context("--data-dir")?,
+        backups: arguments.backups.options(&data_dir, flags)?,
+        data_dir,
         store_dir: cluster.store_dir.as_ref().map(std::path::absolute).transpose().context("--store-dir")?,
         encryption: arguments.encryption(),
         service_account_key: arguments.service_account_signing_key_file.clone(),
@@ -102,6 +106,7 @@ async fn run_in_cluster(
     let cancel = super::until_signal()?;
     options::validate(arguments)?;
     arguments.node.validate()?;
+    options.backups.check()?;
     let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
@@ -134,4 +139,10 @@ fn print_join_commands(created: &Created) {
     );
     // A server does not stop because nobody reads its output.
     drop(output::line(text));
+    if created.backups.is_scheduled {
+        drop(output::line(format_args!(
+            "Backups are saved in {}. Copy {} to a safe place now: no backup can be restored without it.",
+            created.backups.location, created.backups.secret_file
+        )));
+    }
 }

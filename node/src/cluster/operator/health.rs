@@ -112,7 +112,7 @@ mod tests {
     use crate::cluster::protocol::{Role, ServerStatus};
 
     fn member(id: u64, status: Option<(Option<u64>, i64)>) -> Member {
-        let status = status.map(|(leader, revision)| ServerStatus { leader, revision, problems: Vec::new() });
+        let status = status.map(|(leader, revision)| ServerStatus { leader, revision, ..ServerStatus::default() });
         Member { id, name: format!("s{id}"), peer: ([192, 0, 2, 1], 2380).into(), url: String::new(), is_learner: false, status }
     }
 

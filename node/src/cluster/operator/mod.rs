@@ -1,5 +1,6 @@
 //! What an operator does to a running cluster. Every operation goes through the API, with the rights of a kubeconfig.
 
+mod backups;
 mod connection;
 pub mod health;
 pub mod local;

@@ -1,5 +1,6 @@
 //! The server side of the [`protocol`].
 
+mod backups;
 mod join;
 mod members;
 mod rate_limit;
@@ -24,6 +25,7 @@ use super::{
     encryption, keys,
     protocol::{self, Info, ServerStatus},
     server::Running,
+    tasks,
 };
 
 /// How long another server may take to accept a connection or to report its status.
@@ -58,7 +60,8 @@ impl Routes {
         let leader = self.running.store.leadership().borrow().leader_id;
         let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.running));
-        ServerStatus { leader, revision: self.running.store.revision(), problems }
+        problems.extend(tasks::backups::overdue_problem(&self.running));
+        ServerStatus { leader, revision: self.running.store.revision(), backups: Some(self.running.backups.status()), problems }
     }
 
     async fn route(&self, call: &Call) -> Result<Value, Status> {
@@ -77,6 +80,8 @@ impl Routes {
                 let started = encryption::start(&self.running).await.map_err(unavailable)?;
                 encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
             }
+            ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
+            ("POST", protocol::BACKUPS, _) => encode(self.request_backup()),
             ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
             ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
             ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),

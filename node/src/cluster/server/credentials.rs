@@ -67,6 +67,16 @@ impl Enrolled {
         options.with_client_tls(tls.clone()).with_peer_tls(tls)
     }
 
+    /// A client of the server's own store member, for snapshots.
+    pub(in crate::cluster) fn store_client(&self) -> kontiki_store::backup::Client {
+        let (pki, address) = (self.options.pki(), std::net::SocketAddr::new(self.address(), self.options.store_client_port));
+        kontiki_store::backup::Client {
+            endpoint: format!("https://{address}"),
+            cacert: Some(pki.join("store-ca.crt")),
+            identity: Some(certificates::paths(&pki, STORE)),
+        }
+    }
+
     pub(super) fn peer_address(&self) -> std::net::SocketAddr {
         (self.address(), self.options.store_peer_port).into()
     }

@@ -1,6 +1,6 @@
 //! Makes a server a voting member of the store, and keeps a former member from running.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, fs, net::IpAddr, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
@@ -36,7 +36,7 @@ pub(super) fn removed_message(server: &Enrolled, cause: &str) -> String {
     format!("{cause}; to join again, delete {} and start it with --join", server.options.directory().display())
 }
 
-/// Fails if a known server reports that the cluster was reset without this one.
+/// Fails if a known server reports that the cluster was reset or restored without this one.
 pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let (state, tls) = (server.state.get(), join_client::trusting(&server.ca_certificate()?)?);
     let is_ahead = async |address| {
@@ -44,7 +44,9 @@ pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
         let info = tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
         (info.epoch > state.epoch).then_some(address)
     };
-    let others = state.servers.iter().copied().filter(|address| *address != state.address());
+    // A cluster that was restored at other addresses is reachable only at its VIP.
+    let vip = state.settings.vip.filter(|_| state.phase != Phase::Creating).map(IpAddr::V4);
+    let others = state.servers.iter().copied().filter(|address| *address != state.address()).chain(vip);
     match futures::future::join_all(others.map(is_ahead)).await.into_iter().flatten().next() {
         Some(address) => bail!(removed_message(server, &format!("the cluster was reset on {address}, without this server"))),
         None => Ok(()),

@@ -29,6 +29,7 @@ pub(super) use self::membership::check_epoch;
 pub use self::{enrollment::enroll, reset::reset};
 use super::{
     agent::Identity,
+    backup,
     certificates::Validity,
     encryption,
     join_client::Join,
@@ -74,6 +75,8 @@ pub struct Options {
     pub tls_sans: Vec<String>,
     /// Lifetime of the certificates that this server signs.
     pub certificate_lifetime: Duration,
+    /// Where and when this server takes backups.
+    pub backups: backup::Options,
     /// Where the admin kubeconfig is written.
     pub kubeconfig: PathBuf,
     /// The store's client port.
@@ -125,6 +128,8 @@ pub struct Created {
     pub server_token: Token,
     /// A token for agents.
     pub agent_token: Token,
+    /// Where backups and their secret are.
+    pub backups: backup::Status,
 }
 
 /// What the routes and the background tasks of a running server share.
@@ -136,6 +141,8 @@ pub(super) struct Running {
     pub manages_encryption: bool,
     /// An in-process client with all permissions.
     pub client: Client,
+    /// The state of its backups.
+    pub backups: tasks::backups::Backups,
     /// The latest rotation, once it has been read.
     pub rotation: Mutex<Option<String>>,
     /// The current failures of each background task.
@@ -192,6 +199,7 @@ impl Enrolled {
         let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
+        let backups = tasks::backups::Backups::new(&self)?;
         let Some(member) = membership::start(&self, prepared, &cancel).await? else { return Ok(()) };
         let store = member.store.clone();
         encryption::catch_up(&self, &store).await;
@@ -204,6 +212,7 @@ impl Enrolled {
             manages_encryption,
             server: self,
             store,
+            backups,
             rotation: Mutex::default(),
             problems: Mutex::default(),
         });

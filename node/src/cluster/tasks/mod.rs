@@ -1,5 +1,6 @@
 //! The background tasks of a server. Those that change the cluster act only on the store's leader.
 
+pub(super) mod backups;
 pub(super) mod firewall;
 mod learners;
 mod load_balancer;
@@ -45,6 +46,7 @@ pub(super) async fn run(
     let with_api = async {
         api.bootstrapped().await;
         tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
+        tasks.spawn(backups::run(Arc::clone(&running)));
         tasks.spawn(manifests::run(Arc::clone(&running)));
         if settings.load_balancer {
             tasks.spawn(load_balancer::run(Arc::clone(&running), cancel.clone()));

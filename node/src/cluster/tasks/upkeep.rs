@@ -94,8 +94,12 @@ async fn complete_cluster(running: &Running) -> Result<Created> {
     }
     let ca = running.server.ca_certificate()?;
     let create = |role| operator::create_token(&running.client, &ca, role, Some(FIRST_TOKENS_TTL));
-    let created =
-        Created { url: running.server.url(), server_token: create(Role::Server).await?, agent_token: create(Role::Agent).await? };
+    let created = Created {
+        url: running.server.url(),
+        server_token: create(Role::Server).await?,
+        agent_token: create(Role::Agent).await?,
+        backups: running.backups.status(),
+    };
     running.server.state.update(|state| state.phase = Phase::Member)?;
     Ok(created)
 }

@@ -1,0 +1,141 @@
+//! `kontiki backup`: takes, lists and restores backups of a cluster. Also their line in `kontiki status`.
+
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_deploy::output;
+use kontiki_node::cluster::{
+    backup::{self, Location, RestoreOptions, Stored},
+    operator::Cluster,
+    protocol::Member,
+};
+
+use super::{Arguments, printable};
+use crate::commands::{runtime, server::DEFAULT_DATA_DIR};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Take a backup now, to the --backup-location of the server that the kubeconfig leads to; retention never deletes it
+    Create,
+    /// List the backups of all servers, oldest first
+    List {
+        /// List this directory or s3://BUCKET/PATH instead, which needs no cluster
+        #[arg(long)]
+        location: Option<Location>,
+    },
+    /// Make this empty machine the first server of a cluster, from a backup
+    Restore(Restore),
+}
+
+#[derive(clap::Args)]
+pub struct Restore {
+    /// The backup: a file, or s3://BUCKET/PATH/NAME with the AWS_* variables
+    backup: Location,
+    /// File with the backup's secret: a copy of a server's DATA_DIR/server/backup-secret, or of its --backup-secret-file
+    #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_SECRET_FILE")]
+    secret_file: PathBuf,
+    /// The server's data directory
+    #[arg(long, default_value = DEFAULT_DATA_DIR, env = "KONTIKI_DATA_DIR")]
+    data_dir: PathBuf,
+    /// Directory of the store [default: DATA_DIR/server/store]
+    #[arg(long, value_name = "DIRECTORY", env = "KONTIKI_STORE_DIR")]
+    store_dir: Option<PathBuf>,
+    /// Name of the server and its Node; the host name by default
+    #[arg(long, visible_alias = "node-name", env = "KONTIKI_SERVER_NAME")]
+    name: Option<String>,
+    /// IP address at which clients and peers reach the server; detected by default
+    #[arg(long, env = "KONTIKI_ADVERTISE_ADDRESS")]
+    advertise_address: Option<IpAddr>,
+    /// The store's peer port
+    #[arg(long, default_value_t = 2380, env = "KONTIKI_STORE_PEER_PORT")]
+    store_peer_port: u16,
+}
+
+pub fn run(arguments: Arguments<Command>) -> Result<()> {
+    let Arguments { kubeconfig, command } = arguments;
+    let cluster = || Cluster::open(kubeconfig.as_deref());
+    runtime()?.block_on(async {
+        match command {
+            Command::Create => create(&cluster()?).await,
+            Command::List { location: None } => list(&cluster()?).await,
+            Command::List { location: Some(location) } => {
+                ensure!(kubeconfig.is_none(), "--kubeconfig has no effect with --location");
+                ensure!(!matches!(&location, Location::Local(path) if !path.exists()), "{location} does not exist");
+                print_backups(location.list().await?.into_iter().map(|stored| (location.to_string(), stored)))
+            }
+            Command::Restore(flags) => {
+                ensure!(kubeconfig.is_none(), "--kubeconfig has no effect on a restore, which acts on this machine");
+                Box::pin(restore(flags)).await
+            }
+        }
+    })
+}
+
+async fn create(cluster: &Cluster) -> Result<()> {
+    let progress = |server: &str, elapsed: Duration| eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs());
+    let (Stored { name, bytes }, status) = cluster.create_backup(progress).await?;
+    output::line(printable(&format!("{} saved {}/{name} ({})", name.server, status.location, size(bytes))))?;
+    output::line(format_args!("Restoring it needs the secret in {}. Keep a copy elsewhere.", printable(&status.secret_file)))
+}
+
+async fn list(cluster: &Cluster) -> Result<()> {
+    let (mut backups, mut errors) = (Vec::new(), Vec::new());
+    for listing in cluster.backups().await? {
+        match listing.result {
+            Ok(stored) => backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored))),
+            Err(error) => errors.push(format!("{}: {error}", listing.server)),
+        }
+    }
+    print_backups(backups.into_iter())?;
+    ensure!(errors.is_empty(), "the list may be incomplete: {}", printable(&errors.join("; ")));
+    Ok(())
+}
+
+/// Prints backups with their locations. Servers that share a location report the same ones.
+fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> {
+    let distinct: BTreeSet<_> = backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
+    let rows = distinct
+        .into_iter()
+        .map(|(name, location, bytes)| [name.time.to_string(), name.server.clone(), size(bytes), format!("{location}/{name}")]);
+    super::print_table(["TIME", "SERVER", "SIZE", "BACKUP"], rows)
+}
+
+fn size(bytes: u64) -> String {
+    if bytes < 10 << 20 { format!("{}KiB", bytes.div_ceil(1 << 10)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
+}
+
+async fn restore(flags: Restore) -> Result<()> {
+    let options = RestoreOptions {
+        backup: flags.backup,
+        secret_file: flags.secret_file,
+        data_dir: std::path::absolute(flags.data_dir).context("--data-dir")?,
+        store_dir: flags.store_dir.map(std::path::absolute).transpose().context("--store-dir")?,
+        name: flags.name,
+        address: flags.advertise_address,
+        store_peer_port: flags.store_peer_port,
+    };
+    let restored = backup::restore(&options, |step| eprintln!("{step}")).await?;
+    output::line(format_args!("Restored the cluster as of {}, with {} as its only server.", restored.time, restored.name))?;
+    output::line(format_args!(
+        "Start it with `kontiki server --cluster-init` and your usual flags, then join the other servers to {}.",
+        restored.url
+    ))?;
+    match restored.vip {
+        Some(vip) => {
+            output::line(format_args!("It will hold the VIP {vip}, unless --control-plane-vip names another or `none`."))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Prints the newest backup that a responding server has taken.
+pub fn print_status(members: &[Member]) -> Result<()> {
+    let statuses: Vec<_> = members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref()).collect();
+    let newest = statuses.iter().filter_map(|status| Some((&status.last.as_ref()?.name, status))).max_by_key(|(name, _)| *name);
+    let last = match newest {
+        Some((name, status)) => format!("{}, by {}, in {}", name.time, name.server, status.location),
+        None => "none".to_owned(),
+    };
+    let note = if statuses.iter().any(|status| status.is_scheduled) { "" } else { " (the schedule is off)" };
+    output::line(format_args!("last backup: {}{note}", printable(&last)))
+}

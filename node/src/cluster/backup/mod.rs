@@ -1,0 +1,91 @@
+//! Backups: one encrypted file with a snapshot of the store and the cluster's keys and settings.
+//!
+//! Every server takes its own, so that a directory on one machine is never the only copy. `archive` and `encryption` define the
+//! file's format, a [`Location`] stores it under a [`Name`], `schedule` decides when to take and to delete one, and [`restore`]
+//! turns one into the data directory of a cluster's first server.
+
+mod archive;
+pub(super) mod create;
+mod encryption;
+mod location;
+mod name;
+mod restore;
+mod s3;
+pub(super) mod schedule;
+mod secret;
+mod status;
+
+use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result};
+
+pub use self::{
+    location::{Location, Stored},
+    name::{Kind, Name},
+    restore::{RestoreOptions, Restored, restore},
+    status::{Finished, Listing, Status, Ticket},
+};
+
+/// How a server takes backups.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Where it stores them.
+    pub location: Location,
+    /// Time between scheduled backups; `None` turns the schedule off.
+    pub interval: Option<Duration>,
+    /// How many of its own scheduled backups it keeps.
+    pub retention: NonZeroUsize,
+    /// The operator's own secret, instead of the generated one.
+    pub secret_file: Option<PathBuf>,
+}
+
+impl Options {
+    /// Checks the secret and the S3 settings. It sends no request: a server has to start while its backup location is down.
+    pub fn check(&self) -> Result<()> {
+        if let Some(path) = &self.secret_file {
+            secret::read(path).context("--backup-secret-file")?;
+        }
+        self.location.check().context("--backup-location")
+    }
+}
+
+/// Runs `work` on a thread and a runtime of its own, where it may block. Unlike `spawn_blocking`, the thread does not delay the
+/// exit of the process.
+pub(super) async fn on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let (mut sender, receiver) = tokio::sync::oneshot::channel();
+    let run = move || {
+        let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(async {
+                tokio::select! {
+                    result = work() => result,
+                    () = sender.closed() => Err(anyhow::anyhow!("cancelled")),
+                }
+            }),
+            Err(error) => Err(error).context("start a runtime"),
+        };
+        drop(sender.send(result));
+    };
+    std::thread::Builder::new().name("backup".to_owned()).spawn(run).context("start a thread")?;
+    receiver.await.context("the backup thread panicked")?
+}
+
+/// A directory for temporary files. It starts empty, whatever a crash left in it, and is removed on drop.
+struct Staging(PathBuf);
+
+impl Staging {
+    fn create(path: PathBuf) -> Result<Self> {
+        if path.exists() {
+            std::fs::remove_dir_all(&path).with_context(|| format!("remove {}", path.display()))?;
+        }
+        kontiki_deploy::files::create_directory(&path)?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            tracing::warn!(directory = %self.0.display(), %error, "cannot remove temporary files");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The file name of a backup: `kontiki-CLUSTER-SERVER-TIME-KIND.backup`. Listing and retention use nothing else, so they need no
+//! secret, and they ignore every file that is named differently.
+
+use std::fmt;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// Hexadecimal digits of [`Name::cluster`].
+pub(super) const CLUSTER_DIGITS: usize = 8;
+
+/// Why a backup was taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// By the schedule. Retention deletes it.
+    Scheduled,
+    /// By `kontiki backup create`. Only the operator deletes it.
+    Manual,
+}
+
+impl Kind {
+    fn as_str(self) -> &'static str {
+        if self == Self::Scheduled { "scheduled" } else { "manual" }
+    }
+}
+
+/// A backup's name. Names are ordered by time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Name {
+    /// When the backup began, in whole seconds.
+    pub time: Timestamp,
+    /// Identifies the cluster until it is reset or restored, so that a restored cluster never deletes the original's backups.
+    pub cluster: String,
+    /// The server that took it.
+    pub server: String,
+    /// Why it was taken.
+    pub kind: Kind,
+}
+
+impl Name {
+    /// Accepts exactly what `Display` writes.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (cluster, rest) = text.strip_prefix("kontiki-")?.strip_suffix(".backup")?.split_once('-')?;
+        let (rest, kind) = rest.rsplit_once('-')?;
+        let (server, time) = rest.rsplit_once('-')?;
+        let kind = [Kind::Scheduled, Kind::Manual].into_iter().find(|known| known.as_str() == kind)?;
+        let name = Self { time: time.parse().ok()?, cluster: cluster.to_owned(), server: server.to_owned(), kind };
+        (cluster.len() == CLUSTER_DIGITS && hex::decode(cluster).is_ok() && name.to_string() == text).then_some(name)
+    }
+
+    /// Whether the same server of the same cluster took both.
+    pub(in crate::cluster) fn has_owner_of(&self, other: &Self) -> bool {
+        self.cluster == other.cluster && self.server == other.server
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = self.time.strftime("%Y%m%dT%H%M%SZ");
+        write!(formatter, "kontiki-{}-{}-{time}-{}.backup", self.cluster, self.server, self.kind.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exact_names_are_backups() {
+        let text = "kontiki-99bfb3b8-cp-1.example.com-20261227T101500Z-scheduled.backup";
+        let name = Name::parse(text).unwrap();
+        assert_eq!((name.server.as_str(), name.time.to_string().as_str()), ("cp-1.example.com", "2026-12-27T10:15:00Z"));
+        for (from, to) in
+            [(".backup", ".backup.old"), ("kontiki", "copy of kontiki"), ("scheduled", "keep"), ("00Z", "Z"), ("99b", "xyz")]
+        {
+            assert_eq!(Name::parse(&text.replace(from, to)), None, "{to}");
+        }
+    }
+}

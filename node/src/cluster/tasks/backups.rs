@@ -1,0 +1,139 @@
+//! Takes a server's scheduled and manual backups, one at a time, and tracks their state for `kontiki status`.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use kontiki_store::kv::Kv;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::cluster::{
+    backup::{Finished, Kind, Name, Status, Stored, create, schedule},
+    server::{Enrolled, Running},
+    state::Phase,
+};
+
+/// The location is listed at least this often, which notices deleted backups and a clock that has jumped.
+const SYNC_INTERVAL_MAX: Duration = Duration::from_mins(10);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_mins(5);
+const TASK: &str = "take a backup";
+
+/// The state of a server's backups.
+pub struct Backups {
+    status: Mutex<Status>,
+    started: Timestamp,
+    requested: Notify,
+}
+
+impl Backups {
+    /// Also writes the generated secret, so that the operator can copy it before the first backup.
+    pub fn new(server: &Enrolled) -> Result<Self> {
+        server.generate_backup_secret()?;
+        let status = Status {
+            location: server.options.backups.location.to_string(),
+            secret_file: server.backup_secret_file().display().to_string(),
+            is_scheduled: server.options.backups.interval.is_some(),
+            ..Status::default()
+        };
+        Ok(Self { status: Mutex::new(status), started: Timestamp::now(), requested: Notify::new() })
+    }
+
+    pub fn status(&self) -> Status {
+        self.status.lock().clone()
+    }
+
+    /// Requests a manual backup and returns the ticket's number. Requests that wait together share one backup.
+    pub fn request(&self) -> u64 {
+        let mut status = self.status.lock();
+        let latest = status.pending.or_else(|| status.finished.as_ref().map(|finished| finished.number));
+        let number = latest.unwrap_or_else(|| self.started.as_microsecond().unsigned_abs()) + 1;
+        status.pending = Some(number);
+        self.requested.notify_one();
+        number
+    }
+}
+
+/// Describes an overdue backup. The caller is not the task, because the task may be hanging.
+pub fn overdue_problem(running: &Running) -> Option<String> {
+    let (interval, status) = (running.server.options.backups.interval?, running.backups.status());
+    let (last, started) = (status.last.map(|last| last.name.time), running.backups.started);
+    let is_failing = running.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty());
+    (!is_failing && schedule::is_overdue(last, started, interval, Timestamp::now())).then(|| {
+        format!(
+            "its backup is overdue, with none since {:.0}: check that the store has a quorum and that {} responds",
+            last.unwrap_or(started),
+            status.location
+        )
+    })
+}
+
+pub async fn run(running: Arc<Running>) {
+    let mut backoff = BACKOFF_MIN;
+    loop {
+        take_requested(&running).await;
+        let wait = match sync(&running).await {
+            Ok(wait) => {
+                running.report(TASK, Vec::new());
+                backoff = BACKOFF_MIN;
+                wait.min(SYNC_INTERVAL_MAX)
+            }
+            Err(error) => {
+                if running.server.options.backups.interval.is_some() {
+                    let remedy = "fix the cause or change --backup-location; `kontiki backup create` retries at once";
+                    running.report(TASK, vec![format!("scheduled backups are failing: {error:#}; {remedy}")]);
+                }
+                backoff = BACKOFF_MAX.min(backoff * 2);
+                backoff.mul_f64(rand::random_range(0.5..1.0))
+            }
+        };
+        // Either the time has passed or a request has arrived.
+        drop(tokio::time::timeout(wait, running.backups.requested.notified()).await);
+    }
+}
+
+async fn take_requested(running: &Arc<Running>) {
+    let Some(number) = running.backups.status().pending else { return };
+    let take_manual = async {
+        let stored = create::list(running).await?;
+        loop {
+            let name = running.server.backup_name(Kind::Manual)?;
+            if stored.iter().all(|backup| backup.name != name) {
+                return take(running, name).await;
+            }
+            // Names count whole seconds.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let result = take_manual.await.map_err(|error| format!("{error:#}"));
+    let mut status = running.backups.status.lock();
+    status.pending = status.pending.filter(|latest| *latest != number);
+    status.finished = Some(Finished { number, result });
+}
+
+/// Takes a scheduled backup if one is due, applies retention, and returns how long to wait.
+async fn sync(running: &Arc<Running>) -> Result<Duration> {
+    let mut stored = create::list(running).await?;
+    let current = running.server.backup_name(Kind::Scheduled)?;
+    running.backups.status.lock().last = schedule::own(&stored, &current).first().copied().cloned();
+    let Some(interval) = running.server.options.backups.interval else { return Ok(SYNC_INTERVAL_MAX) };
+    if schedule::until_due(&stored, &current, interval).is_zero() {
+        // A missing quorum is reported as a problem of its own.
+        if running.server.state.get().phase != Phase::Member || running.store.read_index().await.is_err() {
+            return Ok(BACKOFF_MIN);
+        }
+        stored.push(take(running, current.clone()).await?);
+    }
+    let expired = schedule::expired(&stored, &current, running.server.options.backups.retention);
+    create::delete(running, expired).await.context("the backup was taken, but old ones remain")?;
+    // If backups take longer than the interval, the server still pauses between them.
+    Ok(schedule::until_due(&stored, &running.server.backup_name(Kind::Scheduled)?, interval).max(BACKOFF_MIN))
+}
+
+async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
+    let stored = create::take(running, name).await?;
+    tracing::info!(location = %running.server.options.backups.location, name = %stored.name, "saved a backup");
+    running.backups.status.lock().last = Some(stored.clone());
+    Ok(stored)
+}
