@@ -34,6 +34,8 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "disable-agent": true,
         // The supervisor gives LoadBalancer Services addresses on the host.
         "disable-load-balancer": true,
+        // `kontiki down` would delete the backups with the cluster.
+        "backup-interval": "off",
     });
     let certificate = join::kubelet_certificate(paths, node);
     let agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
