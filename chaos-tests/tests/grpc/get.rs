@@ -183,14 +183,18 @@ fn shell(host: &Host, script: &str) -> Result<Command> {
             drop(symlink(entry.path(), programs.join(entry.file_name())));
         }
     }
-    let mut command = Command::new("bash");
+    let mut command = Command::new("timeout");
     for (name, value) in host.command(&[]).get_envs() {
         match value {
             Some(value) => command.env(name, value),
             None => command.env_remove(name),
         };
     }
-    command.args(["-c", script]).env("PATH", programs).current_dir(REPOSITORY).stdin(Stdio::null());
+    command
+        .args([&DEADLINE.as_secs().to_string(), "bash", "-c", script])
+        .env("PATH", programs)
+        .current_dir(REPOSITORY)
+        .stdin(Stdio::null());
     Ok(command)
 }
 
@@ -247,7 +251,8 @@ fn first_session(host: &Host) -> Result<()> {
     let up = section.split('`').nth(1).context("no command that starts the cluster")?;
     text(&shell(host, &format!("! command -v kubectl && {up}"))?.output()?)?;
     // The test has no access to a registry.
-    host.kontiki(&["image", "import", &test_files().context("no test files")?.join("nginx.tar").to_string_lossy()])?;
+    let image = test_files().context("no test files")?.join("nginx.tar");
+    host.kontiki(&["image", "import", "--tag", "nginx:1.21", &image.to_string_lossy()])?;
     let session = section.split("```").nth(1).context("no console block")?;
     for step in session.split("\n$ ").skip(1) {
         let (command, shown) = step.split_once('\n').unwrap_or((step, ""));
