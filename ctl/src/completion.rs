@@ -70,7 +70,8 @@ pub fn respond(program: impl Fn() -> Command) -> bool {
     let cursor = std::env::var("_CLAP_COMPLETE_INDEX").ok().and_then(|index| index.parse().ok());
     let cursor = cursor.unwrap_or(words.len().saturating_sub(1)).min(words.len());
     arguments::move_subcommand_first(&mut words[..cursor]);
-    let program = program();
+    let is_flag = words.get(cursor).is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"));
+    let program = if is_flag { program() } else { hide_flags(program()) };
     if let Some(line) = Line::parse(&program, &arguments::rewrite_booleans(&program, words[..cursor].to_vec())) {
         drop(LINE.set(line));
     }
@@ -78,6 +79,12 @@ pub fn respond(program: impl Fn() -> Command) -> bool {
     // An error message would garble the user's command line.
     drop(CompleteEnv::with_factory(|| program.clone()).var(VARIABLE).try_complete(arguments, directory.as_deref()));
     true
+}
+
+/// For an empty word, clap would offer every flag beside the names. It offers hidden flags only if there is nothing else.
+fn hide_flags(command: Command) -> Command {
+    let hide = |argument: Arg| if argument.is_positional() { argument } else { argument.hide(true) };
+    command.disable_help_flag(true).disable_version_flag(true).mut_args(hide).mut_subcommands(hide_flags)
 }
 
 /// Completes `TYPE NAME...` and `TYPE/NAME...`.

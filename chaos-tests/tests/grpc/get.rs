@@ -205,7 +205,7 @@ fn completion(host: &Host) -> Result<()> {
         ("kontiki api-r", "api-resources"),
         ("kontiki get --show-l", "--show-labels"),
         ("kontiki get wid", "widgets.example.com"),
-        ("kontiki get pods,nod", "pods,nodes"),
+        ("kontiki get pods,names", "pods,namespaces"),
         ("kontiki get nodes ", "agent-1 server-1"),
         ("kontiki get nodes agent-1 ", "server-1"),
         ("kontiki get pods -n sh", "shop"),
