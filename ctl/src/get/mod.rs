@@ -124,7 +124,8 @@ impl Get<'_> {
         }
         ensure!(
             !arguments.objects.is_empty(),
-            "You must specify the type of resource to get. Use \"kontiki api-resources\" for a complete list of supported resources."
+            "You must specify the type of resource to get. Use \"kontiki api-resources\" for a complete list of \
+             supported resources."
         );
         let query = Query {
             arguments: arguments.objects.clone(),
