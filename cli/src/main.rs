@@ -41,7 +41,7 @@ enum Command {
     List,
     /// Show a cluster's health, with a remedy for each problem
     Status(commands::status::Arguments),
-    /// Print the server and agent logs of a local cluster's node
+    /// Print the logs of a pod, or of a local cluster's node
     Logs(commands::logs::Arguments),
     /// Run a control-plane node: store, API server, controllers and scheduler
     #[command(args_override_self = true, next_line_help = true)]
@@ -158,7 +158,7 @@ fn main() -> ExitCode {
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
         Command::Status(arguments) => commands::status::run(&arguments, &given()),
-        Command::Logs(arguments) => commands::logs::run(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::Logs(arguments) => commands::logs::run(&arguments, &given()),
         Command::Completion { shell } => {
             kontiki_ctl::completion::script(shell).and_then(output::write).map(|()| ExitCode::SUCCESS)
         }

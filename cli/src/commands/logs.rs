@@ -1,17 +1,21 @@
-//! `kontiki logs`: prints the logs of a node of a local cluster.
+//! `kontiki logs`: prints the logs of a node of a local cluster if the argument names one, and otherwise those of pods.
 
 use std::{
     fs::File,
     io::{ErrorKind, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
+    process::ExitCode,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use kontiki_ctl::{Connection, output, pods};
 use kontiki_deploy::{
     local::{paths::Paths, provision},
-    output,
+    spec::Node,
 };
+
+use crate::config_file::FlagValues;
 
 /// How often a file is looked at for more.
 const POLL: Duration = Duration::from_millis(200);
@@ -19,29 +23,77 @@ const POLL: Duration = Duration::from_millis(200);
 /// Flags.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Name of the node
-    node: String,
+    #[command(flatten)]
+    logs: pods::logs::Arguments,
+    #[command(flatten)]
+    node: NodeFlags,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Node options")]
+struct NodeFlags {
     /// Print only the log of this process: server or agent [default: all of the node's processes]
     #[arg(long)]
     part: Option<String>,
-    /// Keep printing new output as it is written
-    #[arg(long, short)]
-    follow: bool,
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
 }
 
-/// Prints them, one process after the other.
-pub fn run(arguments: &Arguments) -> Result<()> {
-    let paths = Paths::new(&arguments.name)?;
-    let spec = provision::read_spec(&paths)?;
-    let Some(node) = spec.node(&arguments.node) else {
-        let names: Vec<_> = spec.nodes().into_iter().map(|node| node.name).collect();
-        bail!("cluster {} has no node {}; it has {}", arguments.name, arguments.node, names.join(", "));
+/// Decides between a node and pods, and prints the logs.
+pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
+    let node_flags = given.refuse::<NodeFlags>("applies only to a node of a local cluster");
+    let print_pods = || {
+        kontiki_ctl::with_session(&arguments.connection, async |session| {
+            arguments.logs.run(session).await.map(|()| ExitCode::SUCCESS)
+        })
     };
-    let parts: Vec<&str> =
-        node.role.processes().iter().copied().filter(|part| arguments.part.as_deref().is_none_or(|only| only == *part)).collect();
+    let Some(name) = arguments.logs.target.as_deref().filter(|name| !name.contains('/')) else {
+        return node_flags.map(|()| print_pods());
+    };
+    match find_node(&arguments.node.name, name) {
+        Ok((paths, node)) => {
+            let has_pod_flags = arguments.logs.has_pod_flags() || arguments.connection.is_set();
+            ensure!(
+                !has_pod_flags,
+                "{name} is a node, whose logs take only --follow, --part and --name; for a pod, use pod/{name}"
+            );
+            match print_node(&paths, &node, arguments) {
+                Err(error) if !output::is_closed(&error) => Err(error),
+                _ => Ok(ExitCode::SUCCESS),
+            }
+        }
+        Err(error) if node_flags.is_err() => Err(error),
+        // Without root, the state directory may be unreadable. That matters only if a node was meant.
+        Err(error) => match print_pods() {
+            code if code != ExitCode::SUCCESS && looks_like_node(name) => {
+                Err(error.context(format!("cannot read node {name} either")))
+            }
+            code => Ok(code),
+        },
+    }
+}
+
+fn find_node(cluster: &str, name: &str) -> Result<(Paths, Node)> {
+    let paths = Paths::new(cluster)?;
+    let spec = provision::read_spec(&paths)?;
+    let node = spec.node(name).ok_or_else(|| {
+        let names: Vec<_> = spec.nodes().into_iter().map(|node| node.name).collect();
+        anyhow!("cluster {cluster} has no node {name}; it has {}", names.join(", "))
+    })?;
+    Ok((paths, node))
+}
+
+fn looks_like_node(name: &str) -> bool {
+    matches!(name.split_once('-'), Some(("server" | "agent", number)) if number.parse::<u8>().is_ok())
+}
+
+/// Prints the logs of a node's processes, one after the other.
+fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
+    let only = arguments.node.part.as_deref();
+    let parts: Vec<&str> = node.role.processes().iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
     if parts.is_empty() {
         bail!("invalid --part: {} runs {}", node.name, node.role.processes().join(" and "));
     }
@@ -55,9 +107,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             if parts.len() > 1 {
                 output::line(format_args!("==> {part} <=="))?;
             }
-            output::write(&text)?;
+            output::data(&text)?;
         }
-        if !arguments.follow {
+        if !arguments.logs.follow {
             return Ok(());
         }
         std::thread::sleep(POLL);

@@ -120,7 +120,8 @@ impl Arguments {
             }
             result => result,
         };
-        stream::iter(requests).map(print).buffer_unordered(if self.follow { limit } else { 1 }).try_collect().await
+        let all = stream::iter(requests).map(print).buffer_unordered(if self.follow { limit } else { 1 }).try_collect();
+        if self.follow { session.until_request_timeout(all).await } else { all.await }
     }
 
     async fn pods(&self, session: &Session) -> Result<Vec<Object>> {
