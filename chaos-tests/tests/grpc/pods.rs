@@ -1,5 +1,86 @@
-//! The commands that work with pods and nodes.
+//! The commands that work with pods and nodes, compared with kubectl on one cluster that runs `pods/objects.yaml`.
+
+#[path = "pods/describe.rs"]
+mod describe;
+#[path = "pods/nodes.rs"]
+mod nodes;
+#[path = "pods/streams.rs"]
+mod streams;
+#[path = "pods/terminal.rs"]
+mod terminal;
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::eventually,
+    host::{DEADLINE, Host},
+};
 
 use crate::Test;
 
-pub const TESTS: &[(&str, Test)] = &[];
+pub const TESTS: &[(&str, Test)] = &[("commands_behave_as_kubectl", commands_behave_as_kubectl)];
+
+fn commands_behave_as_kubectl(host: &Host) -> Result<()> {
+    host.up(&[])?;
+    let kubectl = host.kubectl()?;
+    kubectl.run_with(&["create", "--validate=false", "-f", "-"], include_str!("pods/objects.yaml"))?;
+    eventually(DEADLINE, "the pods run", || {
+        let pods = kubectl.get(&["pods"])?["items"].take();
+        let pods = pods.as_array().context("no pods")?;
+        let count = |phase: &str| pods.iter().filter(|pod| pod["status"]["phase"] == phase).count();
+        ensure!((count("Running"), count("Succeeded")) == (6, 1), "{}", kubectl.run(&["get", "pods"])?);
+        Ok(Some(()))
+    })?;
+    streams::logs(host).context("logs")?;
+    streams::node_logs(host).context("logs of a node")?;
+    streams::exec(host).context("exec")?;
+    terminal::escaping(host).context("output to a terminal")?;
+    terminal::interactive(host).context("exec -it")?;
+    describe::layouts(host).context("describe")?;
+    nodes::top(host).context("top")?;
+    streams::port_forward(host).context("port-forward")?;
+    nodes::drain(host).context("drain")
+}
+
+/// What a command printed, and its exit code.
+#[derive(Debug, PartialEq)]
+struct Outcome {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+fn outcome(mut command: Command) -> Result<Outcome> {
+    let output = command.output().with_context(|| format!("run {command:?}"))?;
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(Outcome { code: output.status.code(), stdout, stderr })
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Runs `kontiki` with space-separated arguments.
+fn ours(host: &Host, line: &str) -> Result<Outcome> {
+    outcome(host.command(&words(line)))
+}
+
+/// Runs kubectl with space-separated arguments.
+fn theirs(host: &Host, line: &str) -> Result<Outcome> {
+    outcome(host.kubectl()?.command(&words(line)))
+}
+
+/// Checks that both programs print the same and exit with the same code. Error texts vary between versions of kubectl.
+fn same(host: &Host, line: &str) -> Result<Outcome> {
+    let (ours, theirs) = (ours(host, line)?, theirs(host, line)?);
+    ensure!((ours.code, &ours.stdout) == (theirs.code, &theirs.stdout), "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}");
+    Ok(ours)
+}
+
+/// Checks that `kontiki` exits with 1 and names the cause.
+fn fails(host: &Host, line: &str, cause: &str) -> Result<Outcome> {
+    let outcome = ours(host, line)?;
+    ensure!(outcome.code == Some(1) && outcome.stderr.contains(cause), "{line}: expected {cause:?}: {outcome:?}");
+    Ok(outcome)
+}

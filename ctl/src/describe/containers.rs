@@ -146,22 +146,15 @@ fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) 
             document.row(3, &[&format!("{name}:"), &text, &optional(source)]);
         } else if reference.is_object() {
             let path = show(&reference["fieldPath"]);
-            let value = pod.map(|pod| metadata_field(pod, &path)).unwrap_or_default();
+            // kubectl resolves only these two.
+            let pod = pod.filter(|_| matches!(path.as_str(), "metadata.name" | "metadata.namespace"));
+            let value = pod.map(|pod| show(field(pod, &path))).unwrap_or_default();
             document.field(3, &name, format!("{value} ({}:{path})", show(&reference["apiVersion"])));
         } else if from["resourceFieldRef"].is_object() {
             document.field(3, &name, resource_field(container, &from["resourceFieldRef"]));
         } else {
             document.list(3, &name, show(&variable["value"]).split('\n').map(str::to_owned));
         }
-    }
-}
-
-/// The value of a downward API path below `metadata`; kubectl leaves the others empty.
-fn metadata_field(pod: &Value, path: &str) -> String {
-    match path.strip_suffix("']").and_then(|path| path.split_once("['")) {
-        Some((map, key)) => show(&field(pod, map)[key]),
-        None if path.starts_with("metadata.") => show(field(pod, path)),
-        None => String::new(),
     }
 }
 

@@ -26,6 +26,7 @@ use serde_json::Value;
 use self::{document::Document, related::Related};
 use crate::{
     completion, error,
+    manifest::Files,
     object::{Object, text},
     output,
     session::{CONCURRENT_READS, Session},
@@ -38,6 +39,8 @@ pub struct Arguments {
     /// TYPE, TYPE NAME..., TYPE NAME_PREFIX or TYPE/NAME...
     #[arg(value_name = "OBJECTS", add = completion::objects())]
     objects: Vec<String>,
+    #[command(flatten)]
+    files: Files,
     /// Label selector, such as app=web,tier!=cache
     #[arg(short = 'l', long)]
     selector: Option<String>,
@@ -82,6 +85,11 @@ impl Arguments {
     }
 
     async fn targets(&self, session: &Session) -> Result<Vec<Target>> {
+        if !self.files.is_empty() {
+            let alone = self.objects.is_empty() && self.selector.is_none() && !self.all_namespaces;
+            ensure!(alone, "--filename cannot be combined with a resource type, --selector or --all-namespaces");
+            return self.files.targets(session).await;
+        }
         let hint = "Use \"kontiki api-resources\" for a complete list of supported resources.";
         ensure!(!self.objects.is_empty(), "You must specify the type of resource to describe. {hint}");
         let query = Query {

@@ -121,12 +121,13 @@ impl Totals {
 fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     let allocatable = status.get("allocatable").unwrap_or(&status["capacity"]);
     document.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
-    document.header(1, &["Namespace", "Name", "CPU Requests", "CPU Limits", "Memory Requests", "Memory Limits", "Age"]);
+    document.header(1, &["Namespace", "Name", "", "CPU Requests", "CPU Limits", "Memory Requests", "Memory Limits", "Age"]);
     for pod in pods {
         let (meta, requests, limits) = (&pod["metadata"], Totals::of([pod], "requests"), Totals::of([pod], "limits"));
         let cells = [
             show(&meta["namespace"]),
             show(&meta["name"]),
+            String::new(),
             requests.share("cpu", allocatable),
             limits.share("cpu", allocatable),
             requests.share("memory", allocatable),

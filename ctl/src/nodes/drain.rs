@@ -143,7 +143,7 @@ impl Arguments {
             loop {
                 announce()?;
                 let Err(error) = self.evict(session, pod).await else { break };
-                // 429: a budget refuses. 409: the UID differs, or the budget changed meanwhile. 403 can be a terminating namespace.
+                // 429: a budget refuses. 409: the UID differs, or the budget changed meanwhile.
                 let status = error::status(&error);
                 let is_terminating = status
                     .and_then(|status| status.details.as_ref())

@@ -1,0 +1,63 @@
+//! `describe` has kubectl's layout.
+
+use anyhow::{Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::eventually,
+    host::{DEADLINE, Host},
+};
+
+use super::{fails, ours, same, theirs};
+
+/// The version of kubectl whose output is matched exactly. Each release adds or changes a few lines.
+const REFERENCE: &str = "Client Version: v1.33.";
+
+pub fn layouts(host: &Host) -> Result<()> {
+    let is_reference = theirs(host, "version --client")?.stdout.contains(REFERENCE);
+    for objects in [
+        "pods",
+        "node agent-1",
+        "deploy/web rs/lone ds/daemon sts/database job/once cronjob/nightly",
+        "service/web configmap/settings secret/password pvc/data runtimeclass/generic",
+        "namespace limited default",
+        "pod ri --show-events=false",
+        "rs -A -l app=web",
+    ] {
+        let line = format!("describe {objects}");
+        // The objects change between the two commands until the cluster has settled.
+        eventually(DEADLINE, &line, || {
+            let (theirs, ours) = (theirs(host, &line)?, ours(host, &line)?);
+            ensure!((ours.code, theirs.code) == (Some(0), Some(0)), "{ours:?}\n{theirs:?}");
+            let (theirs, ours) = (without_ages(&theirs.stdout), without_ages(&ours.stdout));
+            let shared = theirs.iter().filter(|line| ours.iter().any(|one| one.split_whitespace().eq(line.split_whitespace())));
+            let matches = if is_reference { ours == theirs } else { shared.count() * 10 >= theirs.len() * 8 };
+            let first = ours.iter().zip(&theirs).find(|(ours, theirs)| ours != theirs);
+            ensure!(matches, "{first:?}\nkontiki:\n{}\nkubectl:\n{}", ours.join("\n"), theirs.join("\n"));
+            Ok(Some(()))
+        })?;
+    }
+    ensure!(same(host, "describe pods -n limited")?.stderr == "No resources found in limited namespace.\n");
+    let partial = fails(host, "describe pod/absent secret/password", "Error from server (NotFound): pods \"absent\" not found")?;
+    ensure!(partial.stdout.ends_with("password:  7 bytes\n"), "{partial:?}");
+    host.write("secret.yaml", "{apiVersion: v1, kind: Secret, metadata: {name: password}}")?;
+    ensure!(ours(host, "describe -f secret.yaml")?.stdout == partial.stdout);
+    Ok(())
+}
+
+/// The lines of a description. Those with an age lose it, and their alignment, which depends on it.
+fn without_ages(text: &str) -> Vec<String> {
+    let is_age = |word: &str| {
+        let word = word.trim_end_matches(')');
+        word.starts_with(|first: char| first.is_ascii_digit())
+            && word.ends_with(['s', 'm'])
+            && word.bytes().all(|byte| byte.is_ascii_digit() || b"ms".contains(&byte))
+    };
+    let mut in_table = false;
+    let line = |line: &str| {
+        if !line.starts_with(' ') {
+            in_table = line == "Events:" || line.starts_with("Non-terminated Pods:");
+        }
+        let words = line.split_whitespace().filter(|word| !is_age(word));
+        if in_table { words.collect::<Vec<_>>().join(" ") } else { line.to_owned() }
+    };
+    text.trim_end().lines().map(line).collect()
+}
