@@ -98,7 +98,7 @@ pub(super) fn trailers(status: &Status) -> HeaderMap {
             _ if summary.is_none() => summary = Some(shortened(&status.message, SUMMARY_BYTES)),
             Some(details) if !details.causes.is_empty() => details.causes.truncate(details.causes.len() * 3 / 4),
             _ if status.message.len() > 2 * SUMMARY_BYTES => {
-                status.message = shortened(&status.message, status.message.len() / 2)
+                status.message = shortened(&status.message, status.message.len() / 2);
             }
             Some(_) => status.details = None,
             None => return trailers,
