@@ -102,7 +102,9 @@ pub fn events(document: &mut Document, events: &[Value]) {
         return document.field(0, "Events", NONE);
     }
     let mut events: Vec<&Value> = events.iter().collect();
-    events.sort_by_key(|event| timestamp(&event["lastTimestamp"]));
+    // A kubelet gives its node's name as the UID. Within one second, kubectl lists those events last.
+    let is_by_name = |event: &Value| event["involvedObject"]["uid"] == event["involvedObject"]["name"];
+    events.sort_by_key(|event| (timestamp(&event["lastTimestamp"]), is_by_name(event)));
     document.line(0, "Events:");
     document.row(1, &["Type", "Reason", "Age", "From", "Message"]);
     document.row(1, &["----", "------", "----", "----", "-------"]);
