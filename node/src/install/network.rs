@@ -1,10 +1,13 @@
 //! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. Choosing them is pure.
 
-use std::net::Ipv4Addr;
+use std::{fmt, net::Ipv4Addr};
 
 use anyhow::{Context, Result, bail};
 use kontiki_api::cidr::Cidr;
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer,
+    de::{IgnoredAny, MapAccess, Visitor},
+};
 
 use super::command;
 
@@ -45,14 +48,40 @@ struct Address {
 }
 
 /// An element of `ip -json route`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Default)]
 struct Route {
-    #[serde(rename = "type")]
     kind: String,
     dst: String,
     gateway: Option<String>,
     protocol: String,
+}
+
+/// iproute2 6.1 prints a second `dst` for a route through a tunnel: the tunnel's endpoint. A derived parser would reject that.
+impl<'de> Deserialize<'de> for Route {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Route {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a route")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            match name.as_str() {
+                "type" => self.kind = fields.next_value()?,
+                "dst" if self.dst.is_empty() => self.dst = fields.next_value()?,
+                "gateway" => self.gateway = fields.next_value()?,
+                "protocol" => self.protocol = fields.next_value()?,
+                _ => fields.next_value::<IgnoredAny>().map(drop)?,
+            }
+        }
+        Ok(self)
+    }
 }
 
 pub(super) async fn remove(owned: &Owned) -> Result<()> {
@@ -143,6 +172,12 @@ mod tests {
 
     fn lines(commands: &[Command]) -> Vec<String> {
         commands.iter().map(|words| words.join(" ")).collect()
+    }
+
+    #[test]
+    fn a_route_through_a_tunnel_keeps_its_destination() {
+        let text = r#"{"dst":"10.244.2.0/24","encap":"ip","id":0,"dst":"198.51.100.7","dev":"kontiki-pods","flags":[]}"#;
+        assert_eq!(serde_json::from_str::<Route>(text).unwrap().dst, "10.244.2.0/24");
     }
 
     #[test]
