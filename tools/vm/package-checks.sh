@@ -7,8 +7,9 @@ install_server="kontiki install server --cluster-init --control-plane-vip $vip -
 bare_binary=/home/user/kontiki
 outside_server=https://$gateway:7443
 
-# The unit pulls in systemd's wait for the network, and dpkg keeps records. Neither belongs to Kontiki.
-system_leftovers="$allowed_leftovers"'|wait-online\.service$|^file /var/lib/dpkg/'
+# The unit pulls in systemd's wait for the network, and dpkg keeps records. Neither belongs to Kontiki. The state is recorded
+# with the package installed, so its binary is checked separately.
+system_leftovers="$allowed_leftovers"'|wait-online\.service$|^file /var/lib/dpkg/|^file /usr/bin/kontiki$'
 kept_data='|^file /(etc/kontiki(/server\.yaml)?$|var/lib/kontiki|var/log/(pods|containers))'
 
 # Compression would only cost time under emulation.
@@ -132,7 +133,7 @@ reinstallation_finds_the_data() {
 }
 
 package_removal_uninstalls() {
-  guest 'dpkg --remove kontiki'
+  guest 'dpkg --remove kontiki; test ! -e /usr/bin/kontiki'
   no_trace "$kept_data"
 }
 
