@@ -176,7 +176,7 @@ local_cluster_is_spared() {
   kubectl wait --for=condition=Ready --timeout="${deadline}s" pod/client
   guest "$pod_processes" >"$work/processes"
   prints 'kubectl delete node debian' guest "$bare_binary uninstall --purge"
-  in_client true
+  in_client sleep 0
   guest "$pod_processes" | diff "$work/processes" -
   guest "$bare_binary status; $bare_binary down"
   rm "$work/kubeconfig"
