@@ -31,7 +31,7 @@ fi
 unshare --net bash -ec '
   ip link set lo up
   "$1" up --name "$2" --servers 1 --agents 0
-  "$1" image import --name "$2" "$3/nginx.tar"
+  "$1" image import --name "$2" --tag nginx:1.21 "$3/nginx.tar"
   kubectl apply -f "$4/examples/nginx.yaml"
   kubectl rollout status deployment/nginx --timeout=180s
 ' bash "$kontiki" "$name" "$files" "$root"
