@@ -50,7 +50,7 @@ fn no_write_is_lost_and_no_pod_restarts(host: &Host) -> Result<()> {
         let lost: Vec<_> = acknowledged.iter().filter(|name| !stored.contains(&format!("secret/{name}\n"))).collect();
         ensure!(lost.is_empty(), "of {} acknowledged writes, these are lost: {lost:?}", acknowledged.len());
     }
-    // This build stops the containers of the released shim.
+    // The upgraded agent must be able to stop containers that run under a shim of 0.1.0.
     kubectls[0].run(&["delete", "deployment", "web", "--cascade=foreground", "--timeout=120s"])?;
     let processes = cluster.agent.shell("cat /proc/[0-9]*/comm || true")?;
     ensure!(!processes.contains("httpd"), "{processes}");

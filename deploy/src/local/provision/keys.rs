@@ -49,8 +49,8 @@ impl Keys {
     }
 }
 
-fn service_account_files(folder: &Path) -> Result<(String, String)> {
-    let (private, public) = (folder.join("service-account.key"), folder.join("service-account.pub"));
+fn service_account_files(directory: &Path) -> Result<(String, String)> {
+    let (private, public) = (directory.join("service-account.key"), directory.join("service-account.pub"));
     if !private.exists() {
         let (key, public_key) = service_account_key()?;
         write_atomically(&public, public_key.as_bytes(), PUBLIC)?;
@@ -61,8 +61,8 @@ fn service_account_files(folder: &Path) -> Result<(String, String)> {
 }
 
 /// The key that Secrets are encrypted with, the same on every server. What was stored before there was one is read as it is.
-fn encryption_configuration(folder: &Path) -> Result<String> {
-    let path = folder.join(ENCRYPTION);
+fn encryption_configuration(directory: &Path) -> Result<String> {
+    let path = directory.join(ENCRYPTION);
     if !path.exists() {
         let text = format!("{ENCRYPTION_HEAD}{}", crate::pki::encryption_configuration()?);
         write_atomically(&path, text.as_bytes(), SECRET)?;
@@ -71,11 +71,11 @@ fn encryption_configuration(folder: &Path) -> Result<String> {
 }
 
 /// Reads a certificate and its key, or signs and writes them if they do not exist.
-pub fn leaf(folder: &Path, name: &str, authority: &Authority, leaf: &Leaf<'_>) -> Result<Pair> {
-    if folder.join(format!("{name}.key")).exists() {
-        return Pair::read(folder, name);
+pub fn leaf(directory: &Path, name: &str, authority: &Authority, leaf: &Leaf<'_>) -> Result<Pair> {
+    if directory.join(format!("{name}.key")).exists() {
+        return Pair::read(directory, name);
     }
     let pair = authority.sign(leaf)?;
-    pair.write(folder, name)?;
+    pair.write(directory, name)?;
     Ok(pair)
 }
