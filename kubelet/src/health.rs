@@ -9,6 +9,8 @@ use std::{
 
 use tokio::sync::watch;
 
+use crate::runtime::RuntimeStatus;
+
 /// What a node can be short of, under the names of its conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
@@ -36,6 +38,8 @@ impl Pressure {
 pub struct Health {
     /// The machine goes down.
     pub shutting_down: bool,
+    /// Readiness and features of the container runtime.
+    pub runtime: RuntimeStatus,
     /// What it is short of.
     pub pressures: BTreeSet<Pressure>,
     /// Attached volumes that must stay attached, by their names in the status.
@@ -72,6 +76,15 @@ impl NodeHealth {
     /// The machine goes down.
     pub fn shut_down(&self) {
         self.now.send_modify(|health| health.shutting_down = true);
+    }
+
+    /// Stores the runtime's latest status.
+    pub fn set_runtime(&self, status: RuntimeStatus) {
+        self.now.send_if_modified(|health| {
+            let changed = health.runtime != status;
+            health.runtime = status;
+            changed
+        });
     }
 
     /// What the node is short of now.

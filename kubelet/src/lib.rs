@@ -45,8 +45,8 @@ use futures::future::BoxFuture;
 use kontiki_client::events::Recorder;
 use tokio_util::sync::CancellationToken;
 
-use self::device_plugins::pod_resources;
 pub use self::options::{Certificate, Error, Isolate, Options};
+use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
 /// Runs the kubelet until `cancel`, or until the machine goes down and all pods have ended.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
@@ -55,7 +55,9 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Re
 
 async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
     kernel::settle(options.configuration.protects_kernel).map_err(Error::Kernel)?;
-    options.runtime = Arc::new(runtime::instrumented::Instrumented(options.runtime));
+    options.runtime = Arc::new(Instrumented(options.runtime));
+    options.images = Arc::new(Instrumented(options.images));
+    options.cgroups = Arc::new(Instrumented(options.cgroups));
     let make =
         |path: &std::path::PathBuf| std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source });
     // Manifests name these, and want them to be there.
@@ -69,6 +71,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     volumes::local::sweep_aside(options.root.clone());
     let cancel = cancel.child_token();
     let health = health::NodeHealth::default();
+    health.set_runtime(options.runtime.status().await);
     let recorder = Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
     let own = node::own::OwnNode::follow(&options, &cancel);
     let csi = Arc::new(csi::Csi::new(&options, &health, &own));
@@ -105,6 +108,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     };
     tokio::join!(
         node::run(options.clone(), health.clone(), own, &recorder, cancel.clone()),
+        cancel.run_until_cancelled(runtime::status::poll(&*options.runtime, &health)),
         server.serve(cancel.clone()),
         plugins::run(&options.root, vec![csi.clone(), devices.clone(), claims.clone()], cancel.clone()),
         csi::registration::run(csi, cancel.clone()),

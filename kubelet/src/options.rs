@@ -11,11 +11,14 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::Client;
 use rustls::sign::CertifiedKey;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    allocatable::allocatable, cgroups::Capacity, configuration::Configuration, images::providers::Providers, runtime::Runtime,
+    allocatable::allocatable,
+    cgroups::Capacity,
+    configuration::Configuration,
+    images::providers::Providers,
+    runtime::{CgroupManager, ImageService, RuntimeService},
 };
 
 /// Told of a pod and its addresses before anything runs in it; says whether the pod's network policies hold, after a while at most.
@@ -29,8 +32,12 @@ pub type Certificate = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
 pub struct Options {
     /// The way to the API, as `system:node:<name>`.
     pub client: Client,
-    /// What runs containers.
-    pub runtime: Arc<dyn Runtime>,
+    /// Runs sandboxes and containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// The runtime's images.
+    pub images: Arc<dyn ImageService>,
+    /// The cgroups in which the runtime runs pods.
+    pub cgroups: Arc<dyn CgroupManager>,
     /// Name of the node.
     pub node_name: String,
     /// Addresses of the node: one, or one of each family.
@@ -49,8 +56,6 @@ pub struct Options {
     pub cluster_dns: Vec<IpAddr>,
     /// Domain of the cluster's names.
     pub cluster_domain: String,
-    /// Whether pods can have addresses.
-    pub network_ready: watch::Receiver<bool>,
     /// Whoever keeps the node's network policies.
     pub isolate: Isolate,
     /// Where the kubelet's API listens.

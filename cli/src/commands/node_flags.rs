@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, Result, bail};
+use kontiki_kubelet::network::routes::PodRoutes;
 use kontiki_node::{agent, cluster::agent::Identity, install};
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +31,9 @@ pub struct NodeFlags {
     /// Taints to register the node with: KEY=VALUE:EFFECT, comma-separated
     #[arg(long, default_value = "", env = "KONTIKI_REGISTER_WITH_TAINTS")]
     register_with_taints: String,
+    /// Program routes and tunnels to other nodes' pod CIDRs; auto does unless CNI plugins or a CRI runtime own the pod network
+    #[arg(long, default_value = "auto", value_parser = ["auto", "always", "never"], env = "KONTIKI_POD_ROUTES")]
+    pod_routes: String,
     /// Port of the kubelet API
     #[arg(long, default_value_t = 10250, env = "KONTIKI_PORT")]
     pub port: u16,
@@ -85,6 +89,11 @@ impl NodeFlags {
             taints: taints(&self.register_with_taints)?,
             cluster_dns: identity.cluster_dns,
             cluster_cidr: identity.cluster_cidr,
+            pod_routes: match self.pod_routes.as_str() {
+                "always" => PodRoutes::Always,
+                "never" => PodRoutes::Never,
+                _ => PodRoutes::Auto,
+            },
             cluster_domain: identity.cluster_domain,
             loopback_load_balancers: None,
             port: self.port,

@@ -19,7 +19,7 @@ use self::topology::{Cpu, Set};
 use crate::{
     Options, disk,
     pods::{config::qos_class, model},
-    runtime::{ContainerState, Runtime},
+    runtime::{ContainerState, RuntimeService},
     topology_manager::{AdmissionError, Hints, Nodes, bit, hints, numa::Node},
 };
 
@@ -43,7 +43,7 @@ type Held = BTreeMap<String, BTreeMap<String, Set>>;
 
 /// The node's processors.
 pub struct CpuManager {
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<dyn RuntimeService>,
     file: PathBuf,
     policy: Policy,
     /// None where containers run wherever they like.

@@ -19,7 +19,7 @@ use crate::{
 
 /// Measures the node.
 pub async fn node(options: &Options) -> Measures {
-    let Ok(stats) = options.runtime.node_stats().await else { return Measures::new() };
+    let Ok(stats) = options.cgroups.node_stats().await else { return Measures::new() };
     let (root, capacity) = (options.root.clone(), options.capacity.memory_bytes);
     let own = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
     let (node_fs, processes) = own.unwrap_or_default();
@@ -64,10 +64,10 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     let sandboxes = runtime.list_sandboxes().await.ok()?;
     let mut ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
     let sandbox = ready.find(|sandbox| sandbox.pod_uid == model::uid(&pod))?;
-    let stats = runtime.sandbox_stats(&sandbox.id).await.ok()?;
+    let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
     let mut one = PodUse { memory: stats.usage.memory_working_set, processes: stats.usage.processes, ..PodUse::default() };
     for container in runtime.list_containers().await.ok()?.into_iter().filter(|container| container.sandbox_id == sandbox.id) {
-        let Ok(stats) = runtime.container_stats(&container.id).await else { continue };
+        let Ok(stats) = options.cgroups.container_stats(&container.id).await else { continue };
         let memory = stats.usage.memory_working_set;
         one.disk = (one.disk.0 + stats.written_bytes, one.disk.1 + stats.written_inodes);
         match one.containers.iter_mut().find(|known| known.name == container.name) {

@@ -59,7 +59,7 @@ impl Collector {
                 _ = period.tick() => {}
                 () = cancel.cancelled() => return,
             }
-            let room = options.runtime.node_stats().await.unwrap_or_default().file_system;
+            let room = options.cgroups.node_stats().await.unwrap_or_default().file_system;
             if let Some(bytes) = excess(policy, room.capacity_bytes, room.available_bytes) {
                 let freed = self.free(options, pods, bytes).await;
                 if freed < bytes {
@@ -86,7 +86,7 @@ impl Collector {
 
     /// Takes note of what is there and in use.
     async fn look(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
-        let images = options.runtime.list_images().await.unwrap_or_default();
+        let images = options.images.list_images().await.unwrap_or_default();
         let used = used(options, pods).await;
         note(&mut self.known.lock(), &images, &used, now);
         images
@@ -104,7 +104,7 @@ async fn used(options: &Options, pods: &Handle) -> BTreeSet<String> {
     }
     let mut used = BTreeSet::new();
     for name in names {
-        used.extend(options.runtime.image_status(&name).await.ok().flatten().map(|image| image.id));
+        used.extend(options.images.image_status(&name).await.ok().flatten().map(|image| image.id));
     }
     used
 }
@@ -117,7 +117,7 @@ async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) ->
         if used(options, pods).await.contains(&id) {
             continue;
         }
-        match options.runtime.remove_image(&id).await {
+        match options.images.remove_image(&id).await {
             Ok(()) => {
                 tracing::info!(image = id, size, "removed an unused image");
                 freed += size;

@@ -36,6 +36,25 @@ const AGAIN: Duration = Duration::from_secs(30);
 /// Where anybody has a route to the same addresses, that one counts.
 const LAST: u32 = 1 << 20;
 
+/// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of `--pod-routes`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PodRoutes {
+    /// Only for the built-in pod network.
+    #[default]
+    Auto,
+    /// Also for CNI plugins that connect pods only within a node, such as `ptp` and `bridge`.
+    Always,
+    /// Something else connects the nodes' pod CIDRs.
+    Never,
+}
+
+impl PodRoutes {
+    /// `is_network_external` is true if CNI plugins or a CRI runtime set up the pods' network.
+    pub fn is_enabled(self, is_network_external: bool) -> bool {
+        self == Self::Always || (self == Self::Auto && !is_network_external)
+    }
+}
+
 /// What matters of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -127,8 +146,14 @@ impl Own {
 }
 
 /// Lets the node forward packets, and keeps routes and the node's own ranges true until `cancel`. The own ranges, one of each
-/// family, go to `ranges` as soon as the node has some.
-pub async fn run(client: Client, own: Own, ranges: watch::Sender<Vec<PodRange>>, cancel: CancellationToken) -> Result<()> {
+/// family, go to `ranges` as soon as the node has some. Without `programs_routes` no route is added or removed.
+pub async fn run(
+    client: Client,
+    own: Own,
+    programs_routes: bool,
+    ranges: watch::Sender<Vec<PodRange>>,
+    cancel: CancellationToken,
+) -> Result<()> {
     if let Err(error) = forwarding::allow(forwarding::SETTINGS.as_ref(), &own.addresses) {
         tracing::warn!(%error, "cannot enable IP forwarding; pods cannot reach anything beyond their node");
     }
@@ -153,7 +178,7 @@ pub async fn run(client: Client, own: Own, ranges: watch::Sender<Vec<PodRange>>,
             }
             is_new
         });
-        if nodes.is_synced() {
+        if programs_routes && nodes.is_synced() {
             let nodes = seen.iter().map(|node| &**node);
             let done = apply(&handle, &mut set, own.wanted(nodes.clone()), &own.end(nodes), again).await;
             let error = done.err().map(|error| format!("{error:#}"));

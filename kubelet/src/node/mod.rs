@@ -1,6 +1,6 @@
 //! Registers the node, renews its Lease and reports its status.
 //!
-//! Creates the Node object from the machine's properties and the network's readiness. The status is patched when it changes, when
+//! Creates the Node object from the machine's properties and the runtime's readiness. The status is patched when it changes, when
 //! another writer has overwritten it, and every five minutes. The Lease is renewed every ten seconds. Notable changes are
 //! recorded as events.
 //!
@@ -133,7 +133,6 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
 
 async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnNode, mut conditions: Conditions) {
     let options = events.options;
-    let mut network = options.network_ready.clone();
     let mut health = node_health.follow();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
     // Version of the node with what was sent: an older one says nothing new.
@@ -142,13 +141,12 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let mut is_closed = false;
     let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
-        let images = options.runtime.list_images().await.unwrap_or_default();
-        let ready = *network.borrow_and_update();
+        let images = options.images.list_images().await.unwrap_or_default();
         let now = Timestamp::now();
         let told = health.borrow_and_update().clone();
         let seen = own.now();
         let is_overwritten = seen.is_since(told_in) && conditions.give_up(&seen.status.conditions);
-        conditions.observe(ready, &told, now).into_iter().for_each(|reason| events.record_status(reason));
+        conditions.observe(&told, now).into_iter().for_each(|reason| events.record_status(reason));
         if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
             events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
         }
@@ -187,8 +185,6 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
         }
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // Its sender goes once the network is ready; that is no news, and must not delay any.
-            Ok(()) = network.changed() => {}
             // Its sender is held here.
             _ = health.changed() => {}
             () = own.changed() => {}

@@ -12,13 +12,11 @@ use crate::{
     Options,
     cgroups::{Capacity, huge_pages, swap_space},
     health::{Health, Pressure},
-    runtime::Image,
+    runtime::{Image, RuntimeHandler},
 };
 
 /// Images that a node's status lists at most, as Kubernetes' default.
 const IMAGES_MAX: usize = 50;
-/// Why a node without addresses for pods is not ready.
-const NO_NETWORK: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error: the node has no pod addresses yet";
 
 /// Annotation of a node whose volumes a controller attaches: Kubernetes' own attaches none to others.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
@@ -26,7 +24,8 @@ const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-a
 /// What is true of the node, and since when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
-    network_ready: bool,
+    /// Why the runtime is not ready.
+    runtime_error: Option<String>,
     health: Health,
     /// Status and time of its last change, by type.
     since: BTreeMap<String, (bool, String)>,
@@ -75,11 +74,11 @@ impl Conditions {
     }
 
     /// Takes note of what is now; says what is news, by the reasons of events.
-    pub fn observe(&mut self, network_ready: bool, health: &Health, now: Timestamp) -> Vec<&'static str> {
-        self.network_ready = network_ready;
+    pub fn observe(&mut self, health: &Health, now: Timestamp) -> Vec<&'static str> {
+        self.runtime_error = health.runtime.error();
         self.health = health.clone();
         let mut news = Vec::new();
-        for (kind, state, ..) in self.all() {
+        for (kind, state) in self.all().map(|(kind, state, ..)| (kind, state)) {
             let before = self.since.get(kind).map(|(before, _)| *before);
             if before != Some(state) {
                 self.since.insert(kind.to_owned(), (state, time(now)));
@@ -91,16 +90,16 @@ impl Conditions {
     }
 
     /// Type, status, reason and message of each.
-    fn all(&self) -> [(&'static str, bool, &'static str, &'static str); 4] {
+    fn all(&self) -> [(&'static str, bool, &'static str, &str); 4] {
         let pressure = |pressure: Pressure, well: (&'static str, &'static str), ill: (&'static str, &'static str)| {
             let is_ill = self.health.pressures.contains(&pressure);
             let (reason, message) = if is_ill { ill } else { well };
             (pressure.condition(), is_ill, reason, message)
         };
-        let ready = match (self.health.shutting_down, self.network_ready) {
+        let ready = match (self.health.shutting_down, self.runtime_error.as_deref()) {
             (true, _) => ("Ready", false, "KubeletNotReady", "node is shutting down"),
-            (false, true) => ("Ready", true, "KubeletReady", "kubelet is posting ready status"),
-            (false, false) => ("Ready", false, "KubeletNotReady", NO_NETWORK),
+            (false, None) => ("Ready", true, "KubeletReady", "kubelet is posting ready status"),
+            (false, Some(error)) => ("Ready", false, "KubeletNotReady", error),
         };
         [
             pressure(
@@ -203,8 +202,14 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
         let names: Vec<_> = image.repo_digests.iter().chain(&image.repo_tags).collect();
         json!({ "names": names, "sizeBytes": image.size })
     };
-    let features = json!({ "recursiveReadOnlyMounts": true, "userNamespaces": has_user_namespaces() });
-    let handlers = ["", "runc"].map(|name| json!({ "name": name, "features": features }));
+    let runtime = &conditions.health.runtime;
+    let handler = |handler: &RuntimeHandler| {
+        let features = json!({
+            "recursiveReadOnlyMounts": handler.recursive_read_only_mounts, "userNamespaces": handler.user_namespaces,
+        });
+        json!({ "name": handler.name, "features": features })
+    };
+    let handlers: Vec<Value> = runtime.handlers.iter().map(handler).collect();
     let mut addresses: Vec<Value> =
         options.node_ips.iter().map(|address| json!({ "type": "InternalIP", "address": address })).collect();
     addresses.push(json!({ "type": "Hostname", "address": options.node_name }));
@@ -213,7 +218,7 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
         "capacity": capacity,
         "allocatable": allocatable,
         "conditions": conditions.list(now),
-        "features": { "supplementalGroupsPolicy": true },
+        "features": { "supplementalGroupsPolicy": runtime.supplemental_groups_policy },
         "declaredFeatures": DECLARED_FEATURES,
         "runtimeHandlers": handlers,
         "daemonEndpoints": { "kubeletEndpoint": { "Port": options.listen.port() } },
@@ -233,12 +238,6 @@ pub fn patch(mut node: Value) -> Patch {
         addresses.push(json!({ "$patch": "replace" }));
     }
     Patch::Strategic(node)
-}
-
-/// Whether the kernel lets pods have users of their own.
-fn has_user_namespaces() -> bool {
-    let most = fs::read_to_string("/proc/sys/user/max_user_namespaces").unwrap_or_default();
-    most.trim().parse::<u64>().is_ok_and(|most| most > 0)
 }
 
 fn architecture() -> &'static str {
@@ -283,6 +282,7 @@ fn node_info(options: &Options) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::NotReady;
 
     #[test]
     fn a_transition_is_dated_when_it_happens() {
@@ -290,9 +290,14 @@ mod tests {
         let mut conditions = Conditions::default();
         let mut health = Health::default();
         let first = ["NodeHasSufficientMemory", "NodeHasNoDiskPressure", "NodeHasSufficientPID"];
-        assert_eq!(conditions.observe(false, &health, at(1)), first);
-        assert_eq!(conditions.observe(true, &health, at(5)), ["NodeReady"]);
-        assert!(conditions.observe(true, &health, at(9)).is_empty());
+        health.runtime.network_not_ready = Some(NotReady::network("no CIDR"));
+        assert_eq!(conditions.observe(&health, at(1)), first);
+        let message = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady \
+                       message:Network plugin returns error: no CIDR";
+        assert_eq!(conditions.list(None)[3]["message"], message);
+        health.runtime.network_not_ready = None;
+        assert_eq!(conditions.observe(&health, at(5)), ["NodeReady"]);
+        assert!(conditions.observe(&health, at(9)).is_empty());
         let list = conditions.list(Some(at(9)));
         assert_eq!(list[3]["status"], "True");
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:05Z");
@@ -300,7 +305,7 @@ mod tests {
         assert_eq!(list[0]["lastTransitionTime"], "1970-01-01T00:00:01Z");
         health.pressures.insert(Pressure::Disk);
         health.shutting_down = true;
-        assert_eq!(conditions.observe(true, &health, at(20)), ["NodeHasDiskPressure", "NodeNotReady"]);
+        assert_eq!(conditions.observe(&health, at(20)), ["NodeHasDiskPressure", "NodeNotReady"]);
         let list = conditions.list(None);
         assert_eq!((list[1]["status"].as_str(), list[1]["reason"].as_str()), (Some("True"), Some("KubeletHasDiskPressure")));
         assert_eq!((list[3]["status"].as_str(), list[3]["message"].as_str()), (Some("False"), Some("node is shutting down")));
@@ -325,13 +330,13 @@ mod tests {
             {"type": "DiskPressure", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"},
         ]}});
         let mut conditions = Conditions::of(&node);
-        conditions.observe(true, &Health::default(), Timestamp::UNIX_EPOCH);
+        conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         let list = conditions.list(None);
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(list[1]["lastTransitionTime"], "2026-01-01T00:00:00Z");
         let said = |status: &str| [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }];
         assert!(!conditions.give_up(&said("False")) && conditions.give_up(&said("Unknown")));
-        conditions.observe(true, &Health::default(), Timestamp::UNIX_EPOCH);
+        conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         assert_eq!(conditions.list(None)[1]["lastTransitionTime"], "1970-01-01T00:00:00Z");
     }
 }

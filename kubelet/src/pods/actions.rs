@@ -86,9 +86,14 @@ impl Worker {
     }
 
     async fn run_sandbox(&self, pod: &Pod, attempt: u32) {
-        if !*self.options.network_ready.borrow() && !model::host_network(pod) {
-            let message =
-                "network is not ready: container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady";
+        if !model::host_network(pod)
+            && let Some(error) = self.options.runtime.status().await.network_error()
+        {
+            let message = format!("network is not ready: {error}");
+            let is_repeated = self.memory.lock().failures.get("").is_some_and(|failure| failure.message == message);
+            if !is_repeated {
+                self.event(pod, EventType::Warning, NO_NETWORK, &message);
+            }
             self.fail("", "", NotStarted::new(NO_NETWORK, message), None);
             return;
         }

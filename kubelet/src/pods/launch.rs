@@ -119,7 +119,7 @@ impl Worker {
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
         let Dependencies { addresses, sources, folders } = around;
-        let user = self.options.runtime.image_status(&image).await.ok().flatten().map(|image| image.user).unwrap_or_default();
+        let user = self.options.images.image_status(&image).await.ok().flatten().map(|image| image.user).unwrap_or_default();
         if let Some(message) = config::root_refusal(pod, spec, &user) {
             return Err(message);
         }
@@ -211,7 +211,7 @@ impl Worker {
             let reference = source.reference.as_deref().unwrap_or_default();
             let at = folder.join("kubernetes.io~image").join(&volume.name);
             let image = self.image_named(pod, None, reference, source.pull_policy.as_deref()).await.map_err(NotStarted::from)?;
-            self.options.runtime.mount_image(&image, &at).await.map_err(|error| {
+            self.options.images.mount_image(&image, &at).await.map_err(|error| {
                 let message = format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
                 self.event(pod, EventType::Warning, "FailedMount", &message);
                 NotStarted::new("ContainerCreating", message)

@@ -46,7 +46,7 @@ impl Worker {
     pub(super) async fn raise_pod_limits(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
         if self.memory.lock().group_limits.as_ref() != Some(&limits) {
-            self.options.runtime.update_sandbox(sandbox, limits.clone()).await?;
+            self.options.cgroups.update_sandbox(sandbox, limits.clone()).await?;
             self.memory.lock().group_limits = Some(limits);
         }
         Ok(())
@@ -101,12 +101,12 @@ impl Worker {
 
     /// Why memory cannot be taken away: it is in use, and the kernel would end processes for it. Caches can be dropped.
     async fn too_little(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Option<String> {
-        let runtime = &self.options.runtime;
+        let cgroups = &self.options.cgroups;
         let mut refused = Vec::new();
         let has = self.memory.lock().group_limits.as_ref().and_then(|limits| limits.memory_limit);
         let wanted = config::pod_resources(pod).memory_limit;
         if let Some(limit) = wanted.filter(|limit| has.is_none_or(|has| *limit < has))
-            && let Ok(stats) = runtime.sandbox_stats(sandbox).await
+            && let Ok(stats) = cgroups.sandbox_stats(sandbox).await
             && let Some(why) = resize::is_in_use("pod", limit, stats.usage.memory_working_set)
         {
             refused.push(why);
@@ -114,7 +114,7 @@ impl Worker {
         for (id, name) in containers {
             let Some(spec) = model::container(pod, name) else { continue };
             let Some(limit) = config::resources(pod, spec.resources.as_ref(), 0).memory_limit else { continue };
-            if let Ok(stats) = runtime.container_stats(id).await
+            if let Ok(stats) = cgroups.container_stats(id).await
                 && let Some(why) = resize::is_in_use(&format!("container {name:?}"), limit, stats.usage.memory_working_set)
             {
                 refused.push(why);

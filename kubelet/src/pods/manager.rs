@@ -33,7 +33,7 @@ use crate::{
     health::NodeHealth,
     images::access::ImageAccess,
     node::own::OwnNode,
-    runtime::{Runtime, Sandbox},
+    runtime::{RuntimeService, Sandbox},
     static_pods::{self, SEEN, annotation},
     volumes::{self, Tokens, objects::Objects},
 };
@@ -270,7 +270,7 @@ fn remove_logs(logs: &Path, folder: &Path) -> std::io::Result<()> {
     own.try_for_each(|entry| std::fs::remove_dir_all(entry.path()))
 }
 
-async fn remove_sandboxes(runtime: &Arc<dyn Runtime>, sandboxes: &[Sandbox], known: &[Arc<Pod>]) {
+async fn remove_sandboxes(runtime: &Arc<dyn RuntimeService>, sandboxes: &[Sandbox], known: &[Arc<Pod>]) {
     let containers = runtime.list_containers().await.unwrap_or_default();
     for sandbox in sandboxes.iter().filter(|sandbox| !known.iter().any(|pod| model::uid(pod) == sandbox.pod_uid)) {
         let inside = containers.iter().filter(|container| container.sandbox_id == sandbox.id);

@@ -86,7 +86,7 @@ impl Worker {
                 });
             }
         };
-        let here = self.options.runtime.image_status(image).await.ok().flatten();
+        let here = self.options.images.image_status(image).await.ok().flatten();
         let policy = policy(image, pull_policy);
         if let Some(here) = here.filter(|_| policy != "Always")
             && self.may_use(pod, image, &name, &here.id).await
@@ -106,7 +106,7 @@ impl Worker {
         match self.pull(pod, image, &name).await {
             Ok(id) => {
                 let duration = began.elapsed();
-                let size = self.options.runtime.image_status(image).await.ok().flatten().map_or(0, |image| image.size);
+                let size = self.options.images.image_status(image).await.ok().flatten().map_or(0, |image| image.size);
                 metrics::image_pulled(size, duration);
                 let took = in_words(duration);
                 let message = format!(
@@ -145,7 +145,7 @@ impl Worker {
                 let noted = self.images.is_coming(name, id, credential.clone());
                 noted.map_err(|error| io::Error::other(unwritten(error)))
             };
-            match self.options.runtime.pull_image(image, Some(&auth), &found).await {
+            match self.options.images.pull_image(image, Some(&auth), &found).await {
                 Ok(id) => {
                     self.forget_images().await;
                     return Ok(id);
@@ -161,18 +161,18 @@ impl Worker {
     /// Pulls with the node's own credentials, else as anybody may: such an image is for all pods of the node.
     async fn pull_for_all(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
         for auth in self.options.image_credentials.credentials(name, account(pod).is_some()).await {
-            if let Ok(id) = self.options.runtime.pull_image(image, Some(&auth), &|_| Ok(())).await {
+            if let Ok(id) = self.options.images.pull_image(image, Some(&auth), &|_| Ok(())).await {
                 return Ok(id);
             }
         }
-        self.options.runtime.pull_image(image, None, &|_| Ok(())).await
+        self.options.images.pull_image(image, None, &|_| Ok(())).await
     }
 
     /// Lets go of what is known of images that are gone.
     async fn forget_images(&self) {
         // In this order: an image that comes meanwhile is none that was known and is gone.
         let known = self.images.private();
-        let Ok(images) = self.options.runtime.list_images().await else { return };
+        let Ok(images) = self.options.images.list_images().await else { return };
         if let Err(error) = self.images.forget(&known, |id| images.iter().any(|image| image.id == id)) {
             tracing::debug!(%error, "cannot prune the access records of removed images yet");
         }

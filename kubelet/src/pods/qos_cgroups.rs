@@ -45,7 +45,7 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
         if given.as_ref() != Some(&wanted) {
             let mut has_all = true;
             for (group, resources) in GROUPS.into_iter().zip(&wanted) {
-                if let Err(error) = options.runtime.limit_group(group, resources.clone()).await {
+                if let Err(error) = options.cgroups.limit_group(group, resources.clone()).await {
                     tracing::debug!(cgroup = group, %error, "cannot set the limits of a QoS cgroup yet");
                     has_all = false;
                 }

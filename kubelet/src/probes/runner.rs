@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::http;
 use crate::{
     pods::{back_off::in_words, environment::expand},
-    runtime::{ExecResult, Runtime, RuntimeError},
+    runtime::{ExecResult, RuntimeError, RuntimeService},
 };
 
 /// What a question brought.
@@ -36,7 +36,7 @@ const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 #[derive(Clone)]
 pub struct ProbeRunner {
     /// Runs commands.
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn RuntimeService>,
     /// The container.
     pub container_id: String,
     /// Address of the pod, or of the node where it shares the network.

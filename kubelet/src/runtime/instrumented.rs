@@ -6,13 +6,14 @@ use async_trait::async_trait;
 use tokio::{net::TcpStream, sync::broadcast, time::Instant};
 
 use super::{
-    Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
-    RegistryAuth, Resources, Runtime, RuntimeError, Sandbox, SandboxConfig, SandboxStats,
+    CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
+    ImageService, NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
+    SandboxStats,
 };
 use crate::{images::Found, metrics};
 
-/// Does what another runtime does.
-pub struct Instrumented(pub Arc<dyn Runtime>);
+/// Forwards each call to a service, and records its duration and result.
+pub struct Instrumented<S: ?Sized>(pub Arc<S>);
 
 /// Under the name that Kubernetes' kubelet has for the operation.
 async fn timed<T>(name: &'static str, work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
@@ -23,9 +24,13 @@ async fn timed<T>(name: &'static str, work: impl Future<Output = Result<T, Runti
 }
 
 #[async_trait]
-impl Runtime for Instrumented {
+impl RuntimeService for Instrumented<dyn RuntimeService> {
     fn version(&self) -> String {
         self.0.version()
+    }
+
+    async fn status(&self) -> RuntimeStatus {
+        self.0.status().await
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
@@ -99,16 +104,42 @@ impl Runtime for Instrumented {
         timed("update_container", self.0.pin_container(id, cpus)).await
     }
 
+    fn events(&self) -> broadcast::Receiver<String> {
+        self.0.events()
+    }
+}
+
+#[async_trait]
+impl ImageService for Instrumented<dyn ImageService> {
+    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+        timed("pull_image", self.0.pull_image(image, auth, found)).await
+    }
+
+    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
+        timed("image_status", self.0.image_status(image)).await
+    }
+
+    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        timed("list_images", self.0.list_images()).await
+    }
+
+    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
+        timed("remove_image", self.0.remove_image(image)).await
+    }
+
+    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError> {
+        self.0.mount_image(image, at).await
+    }
+}
+
+#[async_trait]
+impl CgroupManager for Instrumented<dyn CgroupManager> {
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         timed("update_podsandbox_resources", self.0.update_sandbox(id, resources)).await
     }
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
         self.0.limit_group(group, resources).await
-    }
-
-    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError> {
-        self.0.mount_image(image, at).await
     }
 
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
@@ -125,25 +156,5 @@ impl Runtime for Instrumented {
 
     async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
         self.0.container_details(id).await
-    }
-
-    fn events(&self) -> broadcast::Receiver<String> {
-        self.0.events()
-    }
-
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
-        timed("pull_image", self.0.pull_image(image, auth, found)).await
-    }
-
-    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
-        timed("image_status", self.0.image_status(image)).await
-    }
-
-    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        timed("list_images", self.0.list_images()).await
-    }
-
-    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
-        timed("remove_image", self.0.remove_image(image)).await
     }
 }

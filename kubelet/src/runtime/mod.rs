@@ -1,30 +1,33 @@
 //! The interface between the kubelet and the container runtime, modelled on CRI v1.
 //!
-//! It creates, starts, stops, removes and lists sandboxes, containers and images. An implementation keeps everything that must
-//! outlive the kubelet on disk and in shims, where a restarted kubelet finds it with [`Runtime::list_sandboxes`] and
-//! [`Runtime::list_containers`]. Every operation is idempotent: stopping what has stopped and removing what is gone succeed.
+//! [`RuntimeService`] manages sandboxes and containers, [`ImageService`] images, and [`CgroupManager`] the cgroups and stats that
+//! are the node's own duty. A restarted kubelet finds what outlived it with [`RuntimeService::list_sandboxes`] and
+//! [`RuntimeService::list_containers`]. Every operation is idempotent: stopping what has stopped and removing what is gone succeed.
 
 pub mod embedded;
 pub mod instrumented;
 mod registry_auth;
 mod seccomp;
+mod services;
 mod stats;
+pub mod status;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 pub use self::{
     registry_auth::RegistryAuth,
     seccomp::Seccomp,
+    services::{CgroupManager, ImageService, RuntimeService},
     stats::{
         ContainerDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
         Throttling, Traffic, Transfer, Usage,
     },
+    status::{NotReady, RuntimeHandler, RuntimeStatus},
 };
-use crate::{cgroups::huge_pages::Pages, images::Found};
+use crate::cgroups::huge_pages::Pages;
 
 /// Why the runtime could not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
@@ -174,7 +177,7 @@ pub struct ContainerConfig {
     pub name: String,
     /// Counts up with each restart.
     pub attempt: u32,
-    /// Image, as [`Runtime::pull_image`] returned it.
+    /// Image, as [`ImageService::pull_image`] returned it.
     pub image: String,
     /// Replaces the image's entry point where not empty.
     pub command: Vec<String>,
@@ -376,70 +379,4 @@ pub struct ExecResult {
     pub stderr: Vec<u8>,
     /// Exit code.
     pub exit_code: i32,
-}
-
-/// What runs containers.
-#[async_trait]
-pub trait Runtime: Send + Sync + 'static {
-    /// Name and version, as a node reports it: `kontiki://0.1.0`.
-    fn version(&self) -> String;
-    /// Makes a sandbox and returns its identifier.
-    async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError>;
-    /// Kills what runs in a sandbox and takes its network down.
-    async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Removes a stopped sandbox and its containers.
-    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Sandboxes and containers of one pod, by its UID.
-    async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
-    /// All sandboxes of the node.
-    async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
-    /// Makes a container and returns its identifier.
-    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError>;
-    /// Starts a container.
-    async fn start_container(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Sends the image's stop signal (SIGTERM by default), and SIGKILL after `grace`.
-    /// Returns once the container has ended.
-    async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
-    /// Removes a container that does not run.
-    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError>;
-    /// All containers of the node.
-    async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError>;
-    /// Goes on with a running container's log in a new file: the one before was given another name.
-    async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Runs a command in a container and waits for it.
-    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError>;
-    /// Runs a command in a container with its streams attached.
-    async fn exec(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError>;
-    /// Attaches to a running container: its input from now on, a copy of its output.
-    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError>;
-    /// Connects to a port on the pod's own loopback address.
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<tokio::net::TcpStream, RuntimeError>;
-    /// Gives a running container other limits.
-    async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
-    /// Moves a running container to these processors, such as `0,2-3`.
-    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError>;
-    /// Gives a pod's group other limits.
-    async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
-    /// Gives a group around those of several pods its limits; it is made where there is none.
-    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError>;
-    /// Shows an image's files at a folder of the node, read-only. May be repeated.
-    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<(), RuntimeError>;
-    /// Figures of a pod.
-    async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError>;
-    /// Figures of the node's containers together, and of the node's images.
-    async fn node_stats(&self) -> Result<NodeStats, RuntimeError>;
-    /// Figures of a running container.
-    async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError>;
-    /// Further figures of a running container, which cost more.
-    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError>;
-    /// Identifiers of pods (their UIDs) in which something changed; a receiver that lags looks at all.
-    fn events(&self) -> broadcast::Receiver<String>;
-    /// Fetches an image, with credentials or as anybody may; `found` hears first of it. Returns its reference (identifier).
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError>;
-    /// The image of that name, if it is on the node.
-    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
-    /// All images.
-    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError>;
-    /// Removes an image.
-    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
 }

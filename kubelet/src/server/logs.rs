@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use self::reader::Reader;
 use super::{Body, Query, text};
-use crate::runtime::{Container, ContainerState, Runtime};
+use crate::runtime::{Container, ContainerState, RuntimeService};
 
 /// How often a followed log is looked at.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ impl Printer {
 }
 
 /// Answers with the log of a container.
-pub fn answer(runtime: &Arc<dyn Runtime>, container: Container, query: &Query) -> Response<Body> {
+pub fn answer(runtime: &Arc<dyn RuntimeService>, container: Container, query: &Query) -> Response<Body> {
     let wanted = match LogOptions::parse(query, Timestamp::now()) {
         Ok(wanted) => wanted,
         Err(message) => return text(StatusCode::BAD_REQUEST, message),
@@ -114,7 +114,12 @@ pub fn answer(runtime: &Arc<dyn Runtime>, container: Container, query: &Query) -
     response
 }
 
-async fn send(runtime: Arc<dyn Runtime>, container: Container, wanted: LogOptions, sender: mpsc::Sender<io::Result<Bytes>>) {
+async fn send(
+    runtime: Arc<dyn RuntimeService>,
+    container: Container,
+    wanted: LogOptions,
+    sender: mpsc::Sender<io::Result<Bytes>>,
+) {
     let mut log = match Reader::open(container.log_path.clone(), wanted.tail, wanted.follow).await {
         Ok(log) => log,
         Err(error) => {
@@ -155,7 +160,7 @@ async fn send(runtime: Arc<dyn Runtime>, container: Container, wanted: LogOption
     }
 }
 
-async fn has_ended(runtime: &Arc<dyn Runtime>, id: &str) -> bool {
+async fn has_ended(runtime: &Arc<dyn RuntimeService>, id: &str) -> bool {
     let containers = runtime.list_containers().await.unwrap_or_default();
     containers.iter().find(|container| container.id == id).is_none_or(|container| container.state != ContainerState::Running)
 }

@@ -40,7 +40,7 @@ pub use self::{logs::last_lines, system_logs::folder as log_folder};
 use crate::{
     Error, Options,
     pods::{Pods, config, model},
-    runtime::{Container, ContainerState, ExecRequest, Runtime, SandboxState},
+    runtime::{Container, ContainerState, ExecRequest, RuntimeService, SandboxState},
 };
 
 /// Handshakes at the same time.
@@ -65,7 +65,7 @@ pub struct Server {
 }
 
 struct Shared {
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<dyn RuntimeService>,
     pods: Pods,
     options: Options,
     auth: auth::Authorizer,

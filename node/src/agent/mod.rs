@@ -72,20 +72,21 @@ pub(crate) async fn run_with(
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
     let client = Client::new(transport, &client::user_agent("kubelet"));
     let (range_sender, ranges) = watch::channel(Vec::new());
-    let (ready_sender, network_ready) = watch::channel(false);
     let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
     std::fs::create_dir_all(&options.data_dir).with_context(|| format!("create {}", options.data_dir.display()))?;
     files::restrict(&options.data_dir);
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
-    let runtime = start_runtime(&options, hierarchies, ranges.clone(), configuration.pulls_max).await?;
-    tokio::spawn(report_network_ready(ranges, ready_sender));
+    let runtime = Arc::new(start_runtime(&options, hierarchies, ranges, configuration.pulls_max).await?);
+    let programs_routes = options.pod_routes.is_enabled(has_external_network(&options));
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
     let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
     let policies = Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel);
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
-        runtime: Arc::new(runtime),
+        runtime: runtime.clone(),
+        images: runtime.clone(),
+        cgroups: runtime,
         node_name: options.node_name.clone(),
         node_ips: options.node_ips.clone(),
         labels: options.labels,
@@ -95,7 +96,6 @@ pub(crate) async fn run_with(
         capacity,
         cluster_dns: pod_nameservers(&configuration, options.cluster_dns),
         cluster_domain: options.cluster_domain.clone(),
-        network_ready,
         isolate: hooks::isolate(&policies),
         listen: (wildcard_address(&options.node_ips), options.port).into(),
         certificate: Arc::new(move || certificate.now()),
@@ -122,7 +122,7 @@ pub(crate) async fn run_with(
         tokio::spawn(range.route_from_node(*address));
     }
     let node = routes::Own { name: options.node_name, addresses: options.node_ips };
-    let routes = routes::run(client, node, range_sender, cancel.clone());
+    let routes = routes::run(client, node, programs_routes, range_sender, cancel.clone());
     tokio::spawn(kontiki_proxy::status::serve_health(HEALTH_PORT, cancel.clone()));
     let result = tokio::try_join!(
         async {
@@ -225,11 +225,9 @@ async fn start_runtime(
     embedded::Embedded::start(runtime).await.context("start the container runtime")
 }
 
-/// The network is ready once the node has a pod CIDR.
-async fn report_network_ready(mut ranges: watch::Receiver<Vec<PodRange>>, ready: watch::Sender<bool>) {
-    if ranges.wait_for(|ranges| !ranges.is_empty()).await.is_ok() {
-        ready.send_replace(true);
-    }
+/// Whether something other than the built-in pod network connects the pods.
+fn has_external_network(_options: &Options) -> bool {
+    false
 }
 
 /// The listen address that covers all of the node's addresses.

@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use kontiki_kubelet::network::load_balancers::LoopbackRange;
+use kontiki_kubelet::network::{load_balancers::LoopbackRange, routes::PodRoutes};
 
 use crate::files::Pair;
 
@@ -38,6 +38,8 @@ pub struct Options {
     pub cluster_dns: Ipv4Addr,
     /// The cluster's pod CIDRs, comma-separated.
     pub cluster_cidr: String,
+    /// Whether the agent programs the routes to other nodes' pod CIDRs.
+    pub pod_routes: PodRoutes,
     /// DNS suffix of Services and pods.
     pub cluster_domain: String,
     /// LoadBalancer addresses in 127.0.0.0/8 that pods can reach.

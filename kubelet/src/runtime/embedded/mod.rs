@@ -1,6 +1,6 @@
 //! Kontiki's built-in container runtime: libcontainer in shims, overlayfs and its own image store.
 //!
-//! Implements [`Runtime`]. Sandboxes are stored under the run directory, which a reboot empties, and containers' writable layers
+//! Sandboxes are stored under the run directory, which a reboot empties, and containers' writable layers
 //! under the data directory. Each sandbox has a shim, whose events are cached in memory so that listing is cheap.
 //! Invariant: a record is on disk before the resource that it describes exists, so that after a crash the kubelet finds and
 //! removes every mount, interface and cgroup.
@@ -22,6 +22,7 @@ mod shim_binary;
 mod spec;
 mod state;
 mod stats;
+mod status;
 mod users;
 mod volumes;
 
@@ -41,8 +42,9 @@ use tokio::sync::{broadcast, watch};
 
 use self::state::State;
 use super::{
-    Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
-    RegistryAuth, Resources, Runtime, RuntimeError, Sandbox, SandboxConfig, SandboxStats,
+    CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
+    ImageService, NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
+    SandboxStats,
 };
 use crate::{
     cgroups::{Hierarchies, table},
@@ -150,9 +152,13 @@ fn image(record: &ImageRecord) -> Image {
 }
 
 #[async_trait]
-impl Runtime for Embedded {
+impl RuntimeService for Embedded {
     fn version(&self) -> String {
         concat!("kontiki://", env!("CARGO_PKG_VERSION")).to_owned()
+    }
+
+    async fn status(&self) -> RuntimeStatus {
+        self.runtime_status()
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
@@ -225,6 +231,41 @@ impl Runtime for Embedded {
         self.move_container(id, cpus.to_owned()).await
     }
 
+    fn events(&self) -> broadcast::Receiver<String> {
+        self.shared.state.events()
+    }
+}
+
+#[async_trait]
+impl ImageService for Embedded {
+    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+        Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
+    }
+
+    async fn image_status(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
+        Ok(self.shared.options.images.find(name).map(|record| image(&record)))
+    }
+
+    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        Ok(self.shared.options.images.list().iter().map(|record| image(record)).collect())
+    }
+
+    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
+        let (images, name) = (Arc::clone(&self.shared.options.images), image.to_owned());
+        blocking("remove image", move || Ok(images.remove(&name)?)).await
+    }
+
+    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<(), RuntimeError> {
+        let record = self.shared.options.images.find(image);
+        let record = record.ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))?;
+        let layers: Vec<PathBuf> = record.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect();
+        let at = at.to_owned();
+        blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await
+    }
+}
+
+#[async_trait]
+impl CgroupManager for Embedded {
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         self.remove_ended_groups(&record.pod_uid).await?;
@@ -247,14 +288,6 @@ impl Runtime for Embedded {
         .await
     }
 
-    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<(), RuntimeError> {
-        let record = self.shared.options.images.find(image);
-        let record = record.ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))?;
-        let layers: Vec<PathBuf> = record.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect();
-        let at = at.to_owned();
-        blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await
-    }
-
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
         self.stats_of_sandbox(id).await
     }
@@ -269,26 +302,5 @@ impl Runtime for Embedded {
 
     async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
         self.details_of_container(id).await
-    }
-
-    fn events(&self) -> broadcast::Receiver<String> {
-        self.shared.state.events()
-    }
-
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
-        Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
-    }
-
-    async fn image_status(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
-        Ok(self.shared.options.images.find(name).map(|record| image(&record)))
-    }
-
-    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        Ok(self.shared.options.images.list().iter().map(|record| image(record)).collect())
-    }
-
-    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
-        let (images, name) = (Arc::clone(&self.shared.options.images), image.to_owned());
-        blocking("remove image", move || Ok(images.remove(&name)?)).await
     }
 }

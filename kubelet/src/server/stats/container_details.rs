@@ -17,7 +17,7 @@ pub(super) async fn inside(options: &Options, figures: &Stats) -> [Metric; 5] {
     let mut disks = Metric::new("container_blkio_device_usage_total", "counter", "Bytes transferred to and from the device");
     for one in &figures.pods {
         for (container, _) in &one.containers {
-            let Ok(details) = options.runtime.container_details(&container.id).await else { continue };
+            let Ok(details) = options.cgroups.container_details(&container.id).await else { continue };
             let labels = labels(Some(&one.pod), Some(container));
             add(&mut processes, &labels, &[], number(details.processes));
             add(&mut files, &labels, &[], number(details.open_files));

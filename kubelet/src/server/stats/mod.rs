@@ -83,10 +83,10 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
         let inside: Vec<_> = inside.filter(|container| container.state == ContainerState::Running).cloned().collect();
         let claims = pods.claims_of(&sandbox.pod_uid);
         Some(async move {
-            let stats = runtime.sandbox_stats(&sandbox.id).await.ok()?;
+            let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
             let mut containers = Vec::new();
             for container in inside {
-                if let Ok(stats) = runtime.container_stats(&container.id).await {
+                if let Ok(stats) = options.cgroups.container_stats(&container.id).await {
                     containers.push((container, stats));
                 }
             }
@@ -100,7 +100,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     let mut figures: Vec<_> = stream::iter(looks).buffer_unordered(AT_ONCE).filter_map(future::ready).collect().await;
     figures.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
     Stats {
-        node: runtime.node_stats().await.unwrap_or_default(),
+        node: options.cgroups.node_stats().await.unwrap_or_default(),
         pods: figures,
         memory_bytes: options.capacity.memory_bytes,
         node_name: options.node_name.clone(),

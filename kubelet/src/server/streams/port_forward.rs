@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{PIECE_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
 use crate::{
-    runtime::Runtime,
+    runtime::RuntimeService,
     server::{Body, Query, text},
 };
 
@@ -33,7 +33,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct Target {
     /// What runs it.
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn RuntimeService>,
     /// Its sandbox.
     pub sandbox: String,
     /// Name of the pod.

@@ -1,0 +1,34 @@
+//! The embedded runtime's readiness and features.
+
+use std::fs;
+
+use super::Embedded;
+use crate::runtime::{NotReady, RuntimeHandler, RuntimeStatus};
+
+impl Embedded {
+    /// The runtime is part of the kubelet's process, so only its network can be unready.
+    pub(super) fn runtime_status(&self) -> RuntimeStatus {
+        let user_namespaces = has_user_namespaces();
+        let handler = |name: &str| RuntimeHandler { name: name.to_owned(), recursive_read_only_mounts: true, user_namespaces };
+        RuntimeStatus {
+            runtime_not_ready: None,
+            network_not_ready: self.check_network().err(),
+            handlers: ["", "runc"].map(handler).into(),
+            supplemental_groups_policy: true,
+        }
+    }
+
+    /// The network is ready once the node has a pod CIDR.
+    fn check_network(&self) -> Result<(), NotReady> {
+        if self.shared.options.pod_ranges.borrow().is_empty() {
+            return Err(NotReady::network("the node has no pod addresses yet"));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the kernel allows user namespaces.
+fn has_user_namespaces() -> bool {
+    let max = fs::read_to_string("/proc/sys/user/max_user_namespaces").unwrap_or_default();
+    max.trim().parse::<u64>().is_ok_and(|max| max > 0)
+}

@@ -1,0 +1,89 @@
+//! The traits that a container runtime implements: CRI's two services, and the cgroup duties that CRI leaves to the kubelet.
+
+use std::{path::Path, time::Duration};
+
+use async_trait::async_trait;
+use tokio::sync::broadcast;
+
+use super::{
+    Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
+    RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+};
+use crate::images::Found;
+
+/// Runs sandboxes and containers, like CRI's `RuntimeService`.
+#[async_trait]
+pub trait RuntimeService: Send + Sync + 'static {
+    /// Name and version, as a node reports it: `kontiki://0.1.0`.
+    fn version(&self) -> String;
+    /// Readiness and features. The kubelet polls this many times a second while it is not ready, so it must be cheap.
+    async fn status(&self) -> RuntimeStatus;
+    /// Creates and starts a sandbox, and returns its ID.
+    async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError>;
+    /// Kills what runs in a sandbox and tears down its network.
+    async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
+    /// Removes a stopped sandbox and its containers.
+    async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
+    /// Sandboxes and containers of the pod with this UID.
+    async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
+    /// All sandboxes of the node.
+    async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
+    /// Creates a container and returns its ID.
+    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError>;
+    /// Starts a container.
+    async fn start_container(&self, id: &str) -> Result<(), RuntimeError>;
+    /// Sends the image's stop signal (SIGTERM by default), and SIGKILL after `grace`. Returns once the container has exited.
+    async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
+    /// Removes a container that is not running.
+    async fn remove_container(&self, id: &str) -> Result<(), RuntimeError>;
+    /// All containers of the node.
+    async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError>;
+    /// Continues a running container's log in a new file, after the kubelet has renamed the current one.
+    async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError>;
+    /// Runs a command in a container and waits for it.
+    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError>;
+    /// Runs a command in a container with its streams attached.
+    async fn exec(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError>;
+    /// Attaches to the input and output of a running container.
+    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError>;
+    /// Connects to a port on the pod's loopback address.
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<tokio::net::TcpStream, RuntimeError>;
+    /// Replaces the limits of a running container.
+    async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
+    /// Moves a running container to these CPUs, such as `0,2-3`.
+    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError>;
+    /// UIDs of pods whose sandboxes or containers changed. A receiver that lags must sync all pods.
+    fn events(&self) -> broadcast::Receiver<String>;
+}
+
+/// Pulls, lists and removes images, like CRI's `ImageService`.
+#[async_trait]
+pub trait ImageService: Send + Sync + 'static {
+    /// Pulls an image and returns its ID. `found` is called with the ID first, and fails the pull if it fails.
+    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError>;
+    /// The image of that name, if it is on the node.
+    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
+    /// All images.
+    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError>;
+    /// Removes an image.
+    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
+    /// Mounts an image's files read-only at a directory of the node. Idempotent.
+    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError>;
+}
+
+/// Sets the limits of the pod and QoS cgroups, and reads the resource usage of containers, pods and the node.
+#[async_trait]
+pub trait CgroupManager: Send + Sync + 'static {
+    /// Replaces the limits of a sandbox's pod cgroup.
+    async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
+    /// Sets the limits of a parent cgroup of several pods, creating it if it does not exist.
+    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError>;
+    /// Usage of a pod.
+    async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError>;
+    /// Usage of the node, of all its pods, and of its image file system.
+    async fn node_stats(&self) -> Result<NodeStats, RuntimeError>;
+    /// Usage of a running container.
+    async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError>;
+    /// Stats of a running container that require a scan of its processes.
+    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError>;
+}
