@@ -66,7 +66,7 @@ simulate: setup
 
 end-to-end: build
 	@tools/client-tools.sh >/dev/null
-	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples --bin scale_load
 	@KONTIKI_TEST_SEAWEEDFS="$$(tools/seaweedfs.sh)" && export KONTIKI_TEST_SEAWEEDFS && \
 	  $(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
@@ -96,6 +96,12 @@ bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
 	tools/bench.sh $(TARGET)/release/kontiki $(addprefix $(TARGET)/release/,store_load api_load pod_load)
 
+# A cluster with simulated nodes. NODES=, PODS=, SERVERS=, PEER=kubernetes and ARGS= are described in docs/scaling.md.
+.PHONY: bench-scale
+bench-scale: build
+	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
+	tools/bench/scale.sh $(addprefix $(TARGET)/release/,kontiki scale_load) $(ARGS)
+
 # Records the optimization profile that `make build` uses.
 profile: setup
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --release --locked -p kontiki-load && \
@@ -112,6 +118,7 @@ chaos: build
 lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/seaweedfs.sh tools/test-vm.sh tools/vm/*.sh
+	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh
 	shellcheck tools/client-tools.sh tools/container-tools.sh tools/conda-forge.sh tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings

@@ -18,6 +18,8 @@ mod members;
 mod refusals;
 #[path = "machines/released.rs"]
 mod released;
+#[path = "machines/scale.rs"]
+mod scale;
 #[path = "machines/secrets.rs"]
 mod secrets;
 
@@ -42,6 +44,7 @@ const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
     ("a_refused_join_names_its_cause_and_leaves_nothing", refusals::refused_joins),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
+    ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),

@@ -1,0 +1,323 @@
+//! A simulated node: its registration, Lease, status reports and watches, all on one connection with the node's identity.
+//!
+//! The intervals are the kubelet's defaults. `pods` handles the pods that are bound to the node.
+
+use std::{
+    net::Ipv4Addr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::{sync::Notify, task::JoinSet};
+
+use crate::{
+    client::{Backoff, Call, Client, Error},
+    manifests::{IMAGE, RUN_LABEL},
+    options::{Options, PODS_PER_NODE_MAX},
+    pods::Pods,
+    stats::Verb,
+    watch::{Handler, Metadata, Watch, resource_version},
+};
+
+pub const NODES: &str = "/api/v1/nodes";
+pub const ENDPOINT_SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+/// `nodeStatusReportFrequency`: an unchanged status is sent this often.
+const STATUS_INTERVAL: Duration = Duration::from_secs(300);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct Node {
+    pub name: String,
+    pub client: Arc<Client>,
+    /// Below 32,768; it determines the addresses.
+    index: u32,
+    /// When the last successful renewal of the Lease was sent.
+    renewed: Mutex<Option<Instant>>,
+    is_marked_not_ready: AtomicBool,
+    status_changed: Notify,
+}
+
+/// A node and its tasks, which stop when it is dropped.
+pub struct RunningNode {
+    node: Arc<Node>,
+    slices_version: Arc<AtomicU64>,
+    _tasks: JoinSet<()>,
+}
+
+/// The projection of a Node.
+#[derive(Deserialize)]
+pub struct NodeObject {
+    pub metadata: Metadata,
+    #[serde(default)]
+    spec: NodeSpec,
+    #[serde(default)]
+    status: Conditions,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeSpec {
+    taints: Vec<Taint>,
+}
+
+#[derive(Deserialize)]
+struct Taint {
+    key: String,
+}
+
+/// The status of a Node or a Pod.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Conditions {
+    conditions: Vec<Condition>,
+}
+
+#[derive(Deserialize)]
+struct Condition {
+    r#type: String,
+    status: String,
+}
+
+impl Conditions {
+    pub fn is_true(&self, name: &str) -> bool {
+        self.conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
+    }
+}
+
+impl NodeObject {
+    pub fn is_ready(&self) -> bool {
+        self.status.is_true("Ready")
+    }
+
+    /// Whether it is Ready, and the node lifecycle controller has removed its taints.
+    pub fn is_schedulable(&self) -> bool {
+        self.is_ready() && !self.spec.taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
+    }
+}
+
+/// The current time as a `metav1.Time`.
+pub fn now() -> String {
+    format!("{:.0}", Timestamp::now())
+}
+
+impl RunningNode {
+    /// Registers the node and starts its tasks.
+    pub async fn start(client: Client, options: &Options, run: &str, name: String, index: u32) -> Result<Self> {
+        let node = Arc::new(Node {
+            name,
+            client: Arc::new(client),
+            index,
+            renewed: Mutex::default(),
+            is_marked_not_ready: AtomicBool::new(false),
+            status_changed: Notify::new(),
+        });
+        let uid = node.register(run, options.timeout()).await?;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&node).renew_lease(uid, Duration::from_secs(options.lease_interval.into())));
+        tasks.spawn(Arc::clone(&node).report_status());
+
+        let watch = |resource, path: &str, selector: &str| Watch::new(&node.client, resource, path, selector);
+        let own = format!("fieldSelector=metadata.name%3D{}", node.name);
+        // The kubelet's watches.
+        let pods = Arc::new(Pods::new(Arc::clone(&node), !options.no_events));
+        let bound = format!("fieldSelector=spec.nodeName%3D{}", node.name);
+        tasks.spawn(watch("pods", "/api/v1/pods", &bound).handle(Arc::clone(&pods)));
+        tasks.spawn(pods.run());
+        tasks.spawn(watch("nodes", NODES, &own).handle(Arc::clone(&node)));
+        tasks.spawn(watch("services", "/api/v1/services", "").count());
+        tasks.spawn(watch("csidrivers", "/apis/storage.k8s.io/v1/csidrivers", "").count());
+        tasks.spawn(watch("runtimeclasses", "/apis/node.k8s.io/v1/runtimeclasses", "").count());
+        // The proxy's watches.
+        tasks.spawn(watch("nodes", NODES, &own).count());
+        tasks.spawn(watch("services", "/api/v1/services", "").count());
+        let slices = watch("endpointslices", ENDPOINT_SLICES, "");
+        let slices_version = slices.version();
+        tasks.spawn(slices.count());
+        if options.watch_nodes {
+            tasks.spawn(watch("nodes", NODES, "").count());
+        }
+        Ok(Self { node, slices_version, _tasks: tasks })
+    }
+
+    pub fn has_renewed_since(&self, time: Instant) -> bool {
+        self.node.renewed.lock().is_some_and(|renewed| renewed >= time)
+    }
+
+    /// The resource version up to which its proxy has received the EndpointSlices.
+    pub fn slices_version(&self) -> u64 {
+        self.slices_version.load(Ordering::Relaxed)
+    }
+}
+
+impl Node {
+    /// An address in 198.18.0.0/15, the range for benchmarks.
+    pub fn address(&self) -> String {
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + self.index).to_string()
+    }
+
+    /// An address in the node's own /24 of 10.128.0.0/9.
+    pub fn pod_address(&self, host: u8) -> String {
+        Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, host).to_bits() + (self.index << 8)).to_string()
+    }
+
+    /// Creates the Node and returns its UID.
+    async fn register(&self, run: &str, deadline: Duration) -> Result<String> {
+        let mut body = self.client.retry(&Call::new(Verb::Post, "nodes", NODES).body(&self.manifest(run)), deadline).await?;
+        if body.is_empty() {
+            body = self.client.retry(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), deadline).await?;
+        }
+        Ok(serde_json::from_slice::<NodeObject>(&body).context("decode the Node")?.metadata.uid)
+    }
+
+    fn manifest(&self, run: &str) -> Value {
+        let resources =
+            json!({"cpu": "32", "memory": "128Gi", "ephemeral-storage": "500Gi", "pods": PODS_PER_NODE_MAX.to_string()});
+        let id = format!("{:032x}", rand::random::<u128>());
+        json!({
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": {
+                "name": self.name,
+                "labels": {
+                    RUN_LABEL: run,
+                    "kubernetes.io/hostname": self.name,
+                    "kubernetes.io/os": "linux",
+                    "kubernetes.io/arch": "amd64",
+                    "topology.kubernetes.io/zone": format!("zone-{}", self.index % 3),
+                },
+            },
+            "spec": {"taints": [{"key": RUN_LABEL, "value": run, "effect": "NoSchedule"}]},
+            "status": {
+                "capacity": resources,
+                "allocatable": resources,
+                "conditions": conditions(true),
+                "addresses": [{"type": "InternalIP", "address": self.address()}, {"type": "Hostname", "address": self.name}],
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
+                "images": [{"names": [IMAGE], "sizeBytes": 50_000_000}],
+                "nodeInfo": {
+                    "machineID": id, "systemUUID": id, "bootID": id, "kernelVersion": "6.1.0", "osImage": "simulated",
+                    "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": "",
+                    "operatingSystem": "linux", "architecture": "amd64",
+                },
+            },
+        })
+    }
+
+    async fn renew_lease(self: Arc<Self>, uid: String, interval: Duration) {
+        let (mut version, mut is_first) = (None, true);
+        loop {
+            let mut backoff = Backoff::new(200, 7000);
+            let sent = loop {
+                let sent = Instant::now();
+                version = Box::pin(self.write_lease(&uid, version, std::mem::take(&mut is_first), interval)).await.ok();
+                if version.is_some() {
+                    break sent;
+                }
+                backoff.wait().await;
+            };
+            let previous = self.renewed.lock().replace(sent);
+            if let Some(previous) = previous {
+                let mut stats = self.client.stats().lock();
+                stats.heartbeat_gap = stats.heartbeat_gap.max(previous.elapsed());
+            }
+            // Real nodes start at unrelated times, so the first interval is random.
+            let factor = if previous.is_some() { rand::random_range(1.0..1.04) } else { rand::random() };
+            tokio::time::sleep_until((sent + interval.mul_f64(factor)).into()).await;
+        }
+    }
+
+    /// Creates or updates the Lease, and returns its resource version. After a failed attempt, it reads the Lease first.
+    async fn write_lease(&self, uid: &str, mut version: Option<u64>, is_first: bool, interval: Duration) -> Result<u64, Error> {
+        let call = |verb, path: &str| Call { timeout: HEARTBEAT_TIMEOUT, ..Call::new(verb, "leases", path) };
+        let path = format!("{LEASES}/{}", self.name);
+        if version.is_none() && !is_first {
+            version = match self.client.send(&call(Verb::Get, &path)).await {
+                Ok(body) => Some(resource_version(&body)?),
+                Err(Error::Status(404, _)) => None,
+                Err(error) => return Err(error),
+            };
+        }
+        let mut lease = json!({
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {
+                "name": self.name,
+                "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": self.name, "uid": uid}],
+            },
+            "spec": {
+                "holderIdentity": self.name,
+                "leaseDurationSeconds": 4 * interval.as_secs(),
+                "renewTime": format!("{:.6}", Timestamp::now()),
+            },
+        });
+        let write = match version {
+            Some(version) => {
+                lease["metadata"]["resourceVersion"] = version.to_string().into();
+                call(Verb::Put, &path)
+            }
+            None => call(Verb::Post, LEASES),
+        };
+        resource_version(&self.client.send(&write.body(&lease)).await?)
+    }
+
+    /// Reports the status periodically, and at once if the node was marked NotReady.
+    async fn report_status(self: Arc<Self>) {
+        let mut delay = STATUS_INTERVAL.mul_f64(rand::random());
+        loop {
+            drop(tokio::time::timeout(delay, self.status_changed.notified()).await);
+            let patch = json!({"status": {"conditions": conditions(self.is_marked_not_ready.load(Ordering::Relaxed))}});
+            let call = Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name)).body(&patch);
+            let (call, mut backoff) = (Call { timeout: HEARTBEAT_TIMEOUT, ..call }, Backoff::new(1000, 10_000));
+            while self.client.send(&call).await.is_err() {
+                backoff.wait().await;
+            }
+            delay = STATUS_INTERVAL;
+        }
+    }
+}
+
+/// The conditions of a healthy node. Without a transition, a patch needs only the heartbeat time.
+fn conditions(is_transition: bool) -> Value {
+    let time = now();
+    let condition = |(name, status, reason, message): (&str, &str, &str, &str)| {
+        if !is_transition {
+            return json!({"type": name, "lastHeartbeatTime": time});
+        }
+        json!({
+            "type": name, "status": status, "reason": reason, "message": message,
+            "lastHeartbeatTime": time, "lastTransitionTime": time,
+        })
+    };
+    let all = [
+        ("MemoryPressure", "False", "KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+        ("DiskPressure", "False", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+        ("PIDPressure", "False", "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+        ("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
+    ];
+    all.into_iter().map(condition).collect()
+}
+
+impl Handler for Node {
+    type Object = NodeObject;
+
+    fn replace(&self, objects: Vec<NodeObject>) {
+        objects.into_iter().for_each(|object| self.update(object));
+    }
+
+    fn update(&self, object: NodeObject) {
+        self.is_marked_not_ready.store(!object.is_ready(), Ordering::Relaxed);
+        if !object.is_ready() {
+            self.status_changed.notify_one();
+        }
+    }
+
+    fn delete(&self, _: NodeObject) {}
+}

@@ -1,0 +1,299 @@
+//! The pods of a simulated node. Containers start and stop instantly, so a pod's lifecycle consists only of API requests.
+//!
+//! Like the kubelet's status manager, one worker sends a node's requests in sequence, and reads a pod before each status patch.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::{sync::Notify, task::JoinSet};
+
+use crate::{
+    client::{Backoff, Call, Error},
+    manifests::IMAGE,
+    node::{Node, now},
+    stats::Verb,
+    watch::{Handler, Metadata, Watch},
+};
+
+pub struct Pods {
+    node: Arc<Node>,
+    records_events: bool,
+    state: Mutex<State>,
+    queued: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// By UID.
+    pods: BTreeMap<String, Pod>,
+    /// UIDs of the pods that may need a request.
+    queue: VecDeque<String>,
+    /// For each namespace with a pod on this node, the watch of the ConfigMap in the pods' token volume.
+    volume_watches: BTreeMap<String, JoinSet<()>>,
+}
+
+#[derive(Clone)]
+struct Pod {
+    namespace: String,
+    name: String,
+    /// The last byte of its IP address.
+    host: u8,
+    stage: Stage,
+    is_terminating: bool,
+}
+
+/// The last step of a pod's lifecycle that the API server has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Bound,
+    Creating,
+    Running,
+    Stopped,
+    Deleted,
+}
+
+#[derive(Deserialize)]
+pub struct PodObject {
+    metadata: Metadata,
+}
+
+impl Stage {
+    fn next(self, is_terminating: bool) -> Option<Self> {
+        match (self, is_terminating) {
+            (Self::Bound, false) => Some(Self::Creating),
+            (Self::Creating, false) => Some(Self::Running),
+            (Self::Running, false) | (Self::Deleted, _) => None,
+            (Self::Bound | Self::Creating | Self::Running, true) => Some(Self::Stopped),
+            (Self::Stopped, _) => Some(Self::Deleted),
+        }
+    }
+}
+
+impl Pods {
+    pub fn new(node: Arc<Node>, records_events: bool) -> Self {
+        Self { node, records_events, state: Mutex::default(), queued: Notify::new() }
+    }
+
+    /// The worker; it runs until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let new_backoff = || Backoff::new(200, 10_000);
+        let mut backoff = new_backoff();
+        loop {
+            let Some((uid, pod, next)) = self.pop() else {
+                self.queued.notified().await;
+                continue;
+            };
+            match Box::pin(self.advance(&uid, &pod, next)).await {
+                Ok(()) => {
+                    backoff = new_backoff();
+                    self.requeue(uid, next);
+                }
+                Err(Error::Status(404, _)) => self.requeue(uid, Stage::Deleted),
+                Err(_) => {
+                    self.requeue(uid, pod.stage);
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    fn pop(&self) -> Option<(String, Pod, Stage)> {
+        let mut state = self.state.lock();
+        loop {
+            let uid = state.queue.pop_front()?;
+            if let Some(pod) = state.pods.get(&uid)
+                && let Some(next) = pod.stage.next(pod.is_terminating)
+            {
+                return Some((uid, pod.clone(), next));
+            }
+        }
+    }
+
+    fn requeue(&self, uid: String, stage: Stage) {
+        let mut state = self.state.lock();
+        if let Some(pod) = state.pods.get_mut(&uid) {
+            pod.stage = stage;
+            state.queue.push_back(uid);
+        }
+    }
+
+    /// Sends the requests that take a pod to the stage `next`.
+    async fn advance(&self, uid: &str, pod: &Pod, next: Stage) -> Result<(), Error> {
+        let (client, namespace) = (&self.node.client, format!("/api/v1/namespaces/{}", pod.namespace));
+        let path = format!("{namespace}/pods/{}", pod.name);
+        if next == Stage::Running {
+            let request = json!({
+                "apiVersion": "authentication.k8s.io/v1",
+                "kind": "TokenRequest",
+                "spec": {
+                    "expirationSeconds": 3607,
+                    "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": uid},
+                },
+            });
+            let call = Call::new(Verb::Post, "serviceaccounts/token", format!("{namespace}/serviceaccounts/default/token"));
+            client.stream(&call.body(&request), |_| {}).await?;
+        }
+        if next == Stage::Deleted {
+            let options =
+                json!({"apiVersion": "v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
+            return client.stream(&Call::new(Verb::Delete, "pods", path).body(&options), |_| {}).await;
+        }
+        client.stream(&Call::new(Verb::Get, "pods", &path), |_| {}).await?;
+        let patch = Call::new(Verb::Patch, "pods/status", format!("{path}/status"));
+        let patch = patch.body(&json!({"metadata": {"uid": uid}, "status": self.status(uid, pod, next)}));
+        client.stream(&patch, |_| {}).await?;
+
+        let events: &[(&str, &str)] = match next {
+            Stage::Running if self.records_events => &[
+                ("Pulled", "Container image already present on machine"),
+                ("Created", "Container created"),
+                ("Started", "Container started"),
+            ],
+            Stage::Stopped if self.records_events => &[("Killing", "Stopping container main")],
+            _ => &[],
+        };
+        for (reason, message) in events {
+            let call =
+                Call::new(Verb::Post, "events", format!("{namespace}/events")).body(&self.event(uid, pod, reason, message));
+            // Events are best effort; the report counts the error.
+            drop(client.stream(&call, |_| {}).await);
+        }
+        Ok(())
+    }
+
+    fn status(&self, uid: &str, pod: &Pod, stage: Stage) -> Value {
+        let (time, is_running, id) = (now(), stage == Stage::Running, format!("simulated://{uid}"));
+        let condition = |name: &str, is_true: bool| {
+            let status = if is_true { "True" } else { "False" };
+            json!({"type": name, "status": status, "lastTransitionTime": time})
+        };
+        let (phase, state) = match stage {
+            Stage::Bound | Stage::Creating => ("Pending", json!({"waiting": {"reason": "ContainerCreating"}})),
+            Stage::Running => ("Running", json!({"running": {"startedAt": time}})),
+            Stage::Stopped | Stage::Deleted => {
+                let exit =
+                    json!({"exitCode": 0, "reason": "Completed", "startedAt": time, "finishedAt": time, "containerID": id});
+                ("Succeeded", json!({"terminated": exit}))
+            }
+        };
+        let mut status = json!({
+            "phase": phase,
+            "conditions": [
+                condition("PodReadyToStartContainers", is_running),
+                condition("Initialized", true),
+                condition("Ready", is_running),
+                condition("ContainersReady", is_running),
+            ],
+            "containerStatuses": [{
+                "name": "main", "image": IMAGE, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
+                "state": state,
+            }],
+        });
+        if stage == Stage::Creating {
+            status["hostIP"] = self.node.address().into();
+            status["hostIPs"] = json!([{"ip": self.node.address()}]);
+            status["startTime"] = time.into();
+        } else {
+            status["containerStatuses"][0]["containerID"] = id.into();
+            status["containerStatuses"][0]["imageID"] = format!("sha256:{:064x}", 1).into();
+        }
+        if is_running {
+            status["podIP"] = self.node.pod_address(pod.host).into();
+            status["podIPs"] = json!([{"ip": self.node.pod_address(pod.host)}]);
+        }
+        status
+    }
+
+    fn event(&self, uid: &str, pod: &Pod, reason: &str, message: &str) -> Value {
+        let time = now();
+        json!({
+            "apiVersion": "v1",
+            "kind": "Event",
+            "metadata": {"name": format!("{}.{:016x}", pod.name, rand::random::<u64>())},
+            "involvedObject": {
+                "apiVersion": "v1", "kind": "Pod", "namespace": pod.namespace, "name": pod.name, "uid": uid,
+                "fieldPath": "spec.containers{main}",
+            },
+            "type": "Normal", "reason": reason, "message": message, "count": 1, "firstTimestamp": time, "lastTimestamp": time,
+            "source": {"component": "kubelet", "host": self.node.name},
+            "reportingComponent": "kubelet", "reportingInstance": self.node.name,
+        })
+    }
+
+    fn watch_volume(&self, namespace: &str) -> JoinSet<()> {
+        let path = format!("/api/v1/namespaces/{namespace}/configmaps");
+        let mut task = JoinSet::new();
+        task.spawn(Watch::new(&self.node.client, "configmaps", &path, "fieldSelector=metadata.name%3Dkube-root-ca.crt").count());
+        task
+    }
+}
+
+impl State {
+    fn remove(&mut self, uid: &str) {
+        if let Some(removed) = self.pods.remove(uid)
+            && !self.pods.values().any(|pod| pod.namespace == removed.namespace)
+        {
+            self.volume_watches.remove(&removed.namespace);
+        }
+    }
+
+    fn free_host(&self) -> u8 {
+        let mut is_used = [false; 256];
+        self.pods.values().for_each(|pod| is_used[usize::from(pod.host)] = true);
+        (2..u8::MAX).find(|host| !is_used[usize::from(*host)]).unwrap_or(u8::MAX)
+    }
+}
+
+impl Handler for Pods {
+    type Object = PodObject;
+
+    fn replace(&self, objects: Vec<PodObject>) {
+        let listed: BTreeSet<&String> = objects.iter().map(|object| &object.metadata.uid).collect();
+        let mut state = self.state.lock();
+        let gone: Vec<String> = state.pods.keys().filter(|uid| !listed.contains(uid)).cloned().collect();
+        gone.iter().for_each(|uid| state.remove(uid));
+        drop(state);
+        objects.into_iter().for_each(|object| self.update(object));
+    }
+
+    fn update(&self, object: PodObject) {
+        let Metadata { name, namespace, uid, deletion_timestamp } = object.metadata;
+        let (mut state, is_terminating) = (self.state.lock(), deletion_timestamp.is_some());
+        match state.pods.get_mut(&uid) {
+            Some(pod) if pod.is_terminating == is_terminating => return,
+            Some(pod) => pod.is_terminating = is_terminating,
+            None => {
+                state.volume_watches.entry(namespace.clone()).or_insert_with(|| self.watch_volume(&namespace));
+                let host = state.free_host();
+                state.pods.insert(uid.clone(), Pod { namespace, name, host, stage: Stage::Bound, is_terminating });
+            }
+        }
+        state.queue.push_back(uid);
+        self.queued.notify_one();
+    }
+
+    fn delete(&self, object: PodObject) {
+        self.state.lock().remove(&object.metadata.uid);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_is_reported_as_stopped_before_it_is_deleted() {
+        let path = |from: Stage, is_terminating| {
+            std::iter::successors(from.next(is_terminating), |stage| stage.next(is_terminating)).collect::<Vec<_>>()
+        };
+        assert_eq!(path(Stage::Bound, false), [Stage::Creating, Stage::Running]);
+        for stage in [Stage::Bound, Stage::Creating, Stage::Running] {
+            assert_eq!(path(stage, true), [Stage::Stopped, Stage::Deleted]);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! CPU time and resident memory of the servers and of the generator itself, sampled from `/proc`.
+
+use anyhow::{Result, ensure};
+use parking_lot::Mutex;
+
+/// `USER_HZ`, the unit of the CPU times in `/proc/PID/stat`.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+pub struct Processes {
+    /// Each PID with its totals. A process that has exited keeps its last CPU time.
+    all: Mutex<Vec<(u32, Usage)>>,
+}
+
+#[derive(Clone, Default)]
+pub struct Usage {
+    pub name: String,
+    pub cpu_seconds: f64,
+    /// The highest sample of the phase.
+    pub resident_kib: u64,
+}
+
+impl Processes {
+    /// Fails if one of `servers` is not running.
+    pub fn new(servers: &[(String, u32)]) -> Result<Self> {
+        let mut all = Vec::new();
+        for (name, pid) in servers.iter().cloned().chain([("generator".to_owned(), std::process::id())]) {
+            ensure!(read(pid).is_some(), "--process {name}={pid}: no such process");
+            all.push((pid, Usage { name, ..Usage::default() }));
+        }
+        Ok(Self { all: Mutex::new(all) })
+    }
+
+    pub fn sample(&self) {
+        for (pid, usage) in self.all.lock().iter_mut() {
+            if let Some((cpu_seconds, resident_kib)) = read(*pid) {
+                usage.cpu_seconds = cpu_seconds;
+                usage.resident_kib = usage.resident_kib.max(resident_kib);
+            }
+        }
+    }
+
+    /// Starts a phase, and returns the argument for [`Self::since`].
+    pub fn begin(&self) -> Vec<Usage> {
+        self.all.lock().iter_mut().for_each(|(_, usage)| usage.resident_kib = 0);
+        self.sample();
+        self.all.lock().iter().map(|(_, usage)| usage.clone()).collect()
+    }
+
+    pub fn since(&self, before: &[Usage]) -> Vec<Usage> {
+        self.sample();
+        let all = self.all.lock();
+        all.iter()
+            .zip(before)
+            .map(|((_, now), then)| Usage { cpu_seconds: now.cpu_seconds - then.cpu_seconds, ..now.clone() })
+            .collect()
+    }
+}
+
+/// CPU seconds and resident KiB, or `None` if the process has exited.
+fn read(pid: u32) -> Option<(f64, u64)> {
+    let file = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
+    let (stat, status) = (file("stat")?, file("status")?);
+    // utime and stime. The command name before them may contain spaces.
+    let ticks: f64 = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2).flat_map(str::parse::<f64>).sum();
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?.parse().ok()?;
+    Some((ticks / TICKS_PER_SECOND, resident))
+}

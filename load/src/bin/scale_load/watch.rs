@@ -1,0 +1,294 @@
+//! List and watch, as client-go's reflector does: resume at the last resource version, and list again if it has expired.
+//!
+//! A [`Handler`] receives a projection of each object. Without one, events are only counted: the cost is a search for newlines,
+//! and for the resource version in the first bytes of each event.
+
+use std::{
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use memchr::memmem;
+use serde::{Deserialize, de::DeserializeOwned};
+
+use crate::{
+    client::{Backoff, Call, Client, Error, next_chunk},
+    stats::Verb,
+};
+
+/// An object's or a list's resource version is within this many bytes of its start.
+const HEAD_BYTES: usize = 1024;
+const PAGE_SIZE: usize = 500;
+
+/// Receives the objects of a watch.
+pub trait Handler: Send + Sync + 'static {
+    /// The fields that it needs; the others are skipped.
+    type Object: DeserializeOwned + Send;
+
+    /// Replaces all objects with the result of a list.
+    fn replace(&self, objects: Vec<Self::Object>);
+    fn update(&self, object: Self::Object);
+    fn delete(&self, object: Self::Object);
+}
+
+/// The metadata that the handlers use.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    pub name: String,
+    pub namespace: String,
+    pub uid: String,
+    pub deletion_timestamp: Option<String>,
+}
+
+pub struct Watch {
+    client: Arc<Client>,
+    resource: &'static str,
+    /// The collection's path and selectors, ending in `?` or `&`.
+    path: String,
+    is_observer: bool,
+    /// The last resource version received, or 0 before the first list.
+    version: Arc<AtomicU64>,
+}
+
+/// How the watch processes response bodies.
+trait Decoder: Send + Sync {
+    /// Bytes to keep of each event.
+    const LINE_BYTES: usize;
+
+    /// Lists the collection and returns the list's resource version.
+    fn list(&self, client: &Client, call: Call) -> impl Future<Output = Result<u64, Error>> + Send;
+    fn event(&self, line: &[u8]) -> Result<(), Error>;
+}
+
+struct Counting;
+struct Parsing<H>(Arc<H>);
+
+impl Watch {
+    /// `selector` is a query parameter such as `fieldSelector=spec.nodeName%3Da`, or empty.
+    pub fn new(client: &Arc<Client>, resource: &'static str, path: &str, selector: &str) -> Self {
+        let path = if selector.is_empty() { format!("{path}?") } else { format!("{path}?{selector}&") };
+        Self { client: Arc::clone(client), resource, path, is_observer: false, version: Arc::default() }
+    }
+
+    /// Lists in pages and reconnects quickly, because the test measures through this watch.
+    pub fn for_observer(self) -> Self {
+        Self { is_observer: true, ..self }
+    }
+
+    pub fn version(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.version)
+    }
+
+    /// Counts events until it is dropped.
+    pub fn count(self) -> impl Future<Output = ()> + Send {
+        self.run(Counting)
+    }
+
+    /// Feeds `handler` until it is dropped.
+    pub fn handle<H: Handler>(self, handler: Arc<H>) -> impl Future<Output = ()> + Send {
+        self.run(Parsing(handler))
+    }
+
+    fn backoff(&self) -> Backoff {
+        if self.is_observer { Backoff::new(50, 1000) } else { Backoff::new(800, 30_000) }
+    }
+
+    async fn run<D: Decoder>(self, decoder: D) {
+        let (mut backoff, mut is_listed) = (self.backoff(), false);
+        loop {
+            if !is_listed {
+                let Ok(version) = Box::pin(decoder.list(&self.client, self.list_call())).await else {
+                    backoff.wait().await;
+                    continue;
+                };
+                self.version.store(version, Ordering::Relaxed);
+            }
+            let began = Instant::now();
+            let result = self.watch(&decoder).await;
+            is_listed = !matches!(result, Err(Error::Status(code, _)) if code != 429 && code != 503);
+            let has_lasted = began.elapsed() > Duration::from_secs(1);
+            if has_lasted {
+                backoff = self.backoff();
+            }
+            if result.is_err() || !has_lasted {
+                backoff.wait().await;
+            }
+        }
+    }
+
+    /// A node lists from the watch cache, at a version no older than the last that it received.
+    fn list_call(&self) -> Call {
+        let path = if self.is_observer {
+            format!("{}limit={PAGE_SIZE}", self.path)
+        } else {
+            format!("{}resourceVersion={}", self.path, self.version.load(Ordering::Relaxed))
+        };
+        Call::new(Verb::List, self.resource, path)
+    }
+
+    async fn watch<D: Decoder>(&self, decoder: &D) -> Result<(), Error> {
+        let (version, seconds) = (self.version.load(Ordering::Relaxed), rand::random_range(300..600));
+        let path = format!("{}watch=true&allowWatchBookmarks=true&resourceVersion={version}&timeoutSeconds={seconds}", self.path);
+        let mut body = self.client.open(&Call::new(Verb::Watch, self.resource, path)).await?;
+        let reading = async {
+            let mut lines = Lines::default();
+            while let Some(chunk) = next_chunk(&mut body).await? {
+                let events = lines.feed(&chunk, D::LINE_BYTES, |line| self.on_event(decoder, line))?;
+                let mut stats = self.client.stats().lock();
+                stats.watch_events += events;
+                stats.watch_bytes += chunk.len() as u64;
+            }
+            Ok(())
+        };
+        let result = tokio::time::timeout(Duration::from_secs(seconds + 60), reading).await.unwrap_or(Err(Error::Timeout));
+        result.inspect_err(|error| self.client.stats().lock().record_error(self.resource, Verb::Watch, error))
+    }
+
+    fn on_event<D: Decoder>(&self, decoder: &D, line: &[u8]) -> Result<(), Error> {
+        if line.starts_with(br#"{"type":"ERROR""#) {
+            let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
+            let (code, message) = (event["object"]["code"].as_u64().unwrap_or(500), event["object"]["message"].as_str());
+            return Err(Error::Status(code as u16, message.unwrap_or("ERROR event").to_owned()));
+        }
+        if !line.starts_with(br#"{"type":"BOOKMARK""#) {
+            decoder.event(line)?;
+        }
+        self.version.store(resource_version(line)?, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Decoder for Counting {
+    const LINE_BYTES: usize = HEAD_BYTES;
+
+    async fn list(&self, client: &Client, call: Call) -> Result<u64, Error> {
+        let mut head = Vec::new();
+        client.stream(&call, |chunk| append(&mut head, chunk, HEAD_BYTES)).await?;
+        resource_version(&head).inspect_err(|error| client.stats().lock().record_error(call.resource, call.verb, error))
+    }
+
+    fn event(&self, _: &[u8]) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    metadata: PageMetadata,
+    items: Option<Vec<T>>,
+}
+
+#[derive(Deserialize)]
+struct PageMetadata {
+    #[serde(default)]
+    r#continue: String,
+}
+
+#[derive(Deserialize)]
+struct Event<T> {
+    object: T,
+}
+
+impl<H: Handler> Decoder for Parsing<H> {
+    const LINE_BYTES: usize = 4 << 20;
+
+    async fn list(&self, client: &Client, mut call: Call) -> Result<u64, Error> {
+        let (first, mut objects) = (call.path.clone(), Vec::new());
+        loop {
+            let body = client.send(&call).await?;
+            let parsed = parse::<Page<H::Object>>(&body).and_then(|page| Ok((page, resource_version(&body)?)));
+            let (page, version) =
+                parsed.inspect_err(|error| client.stats().lock().record_error(call.resource, call.verb, error))?;
+            objects.extend(page.items.unwrap_or_default());
+            if page.metadata.r#continue.is_empty() {
+                self.0.replace(objects);
+                return Ok(version);
+            }
+            // The token is URL-safe Base64.
+            call.path = format!("{first}&continue={}", page.metadata.r#continue);
+        }
+    }
+
+    fn event(&self, line: &[u8]) -> Result<(), Error> {
+        let Event { object } = parse(line)?;
+        if line.starts_with(br#"{"type":"DELETED""#) {
+            self.0.delete(object);
+        } else {
+            self.0.update(object);
+        }
+        Ok(())
+    }
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(json).map_err(|error| Error::Transport(format!("invalid response: {error}")))
+}
+
+/// The first resource version in the JSON of an object, a list or a watch event.
+pub fn resource_version(json: &[u8]) -> Result<u64, Error> {
+    static KEY: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(r#""resourceVersion":""#));
+    let version = KEY.find(json).and_then(|start| {
+        let rest = &json[start + KEY.needle().len()..];
+        std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?.parse().ok()
+    });
+    version.ok_or_else(|| Error::Transport("invalid response: no resourceVersion".to_owned()))
+}
+
+fn append(buffer: &mut Vec<u8>, bytes: &[u8], limit: usize) {
+    buffer.extend_from_slice(&bytes[..bytes.len().min(limit.saturating_sub(buffer.len()))]);
+}
+
+/// Splits chunks into lines. It copies only a line that spans chunks, and holds no memory between lines.
+#[derive(Default)]
+struct Lines {
+    partial: Vec<u8>,
+}
+
+impl Lines {
+    /// Calls `on_line` with at least the first `limit` bytes of each completed line, and returns their number.
+    fn feed(&mut self, chunk: &[u8], limit: usize, mut on_line: impl FnMut(&[u8]) -> Result<(), Error>) -> Result<u64, Error> {
+        let (mut start, mut count) = (0, 0);
+        for end in memchr::memchr_iter(b'\n', chunk) {
+            if self.partial.is_empty() {
+                on_line(&chunk[start..end])?;
+            } else {
+                append(&mut self.partial, &chunk[start..end], limit);
+                on_line(&std::mem::take(&mut self.partial))?;
+            }
+            (start, count) = (end + 1, count + 1);
+        }
+        append(&mut self.partial, &chunk[start..], limit);
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_found_wherever_the_chunks_end() {
+        let event = |version: u64| {
+            let padding = "x".repeat(200);
+            format!(r#"{{"type":"ADDED","object":{{"metadata":{{"resourceVersion":"{version}"}},"data":"{padding}"}}}}"#) + "\n"
+        };
+        let stream = [7, 80, 900].map(event).concat();
+        for size in 1..=stream.len() {
+            let (mut lines, mut versions, mut count) = (Lines::default(), Vec::new(), 0);
+            for chunk in stream.as_bytes().chunks(size) {
+                count += lines.feed(chunk, 80, |line| resource_version(line).map(|version| versions.push(version))).unwrap();
+                assert!(lines.partial.len() <= 80);
+            }
+            assert_eq!((versions, count), (vec![7, 80, 900], 3), "chunks of {size}");
+        }
+    }
+
+    #[test]
+    fn a_truncated_version_is_an_error() {
+        assert!(resource_version(br#"{"metadata":{"resourceVersion":"12"#).is_err());
+    }
+}
