@@ -18,6 +18,7 @@ ls /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 ||
 command -v clang++ >/dev/null 2>&1 || ls /usr/bin/clang++-[0-9]* >/dev/null 2>&1 || packages+=(clang)
 [ "$wanted" != test ] || { need shellcheck shellcheck; need iptables iptables; need xz xz-utils; }
 [ "$wanted" != test ] || { need curl curl; need unzip unzip; need zstd zstd; }
+[ "$wanted" != test ] || [ -x /usr/bin/python3 ] || packages+=(python3)
 [ "$wanted" != test ] || python3 -m pip --version >/dev/null 2>&1 || packages+=(python3-pip)
 [ "$wanted" != dist ] || need dpkg-shlibdeps dpkg-dev
 # The virtual machine test runs only as root on x86-64.

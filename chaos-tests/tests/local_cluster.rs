@@ -14,6 +14,8 @@ mod lifecycle;
 mod membership;
 #[path = "local_cluster/node_root.rs"]
 mod node_root;
+#[path = "local_cluster/processes.rs"]
+mod processes;
 #[path = "local_cluster/registries.rs"]
 mod registries;
 #[path = "local_cluster/workloads.rs"]
@@ -23,7 +25,7 @@ use std::process::ExitCode;
 
 use kontiki_chaos_tests::suites::{self, Test};
 
-const SUITES: [(&str, &[(&str, Test)]); 9] = [
+const SUITES: [(&str, &[(&str, Test)]); 10] = [
     ("cluster_dns", cluster_dns::TESTS),
     ("configuration", configuration::TESTS),
     ("egress", egress::TESTS),
@@ -31,6 +33,7 @@ const SUITES: [(&str, &[(&str, Test)]); 9] = [
     ("lifecycle", lifecycle::TESTS),
     ("membership", membership::TESTS),
     ("node_root", node_root::TESTS),
+    ("processes", processes::TESTS),
     ("registries", registries::TESTS),
     ("workloads", workloads::TESTS),
 ];

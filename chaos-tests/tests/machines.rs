@@ -22,6 +22,8 @@ mod released;
 mod scale;
 #[path = "machines/secrets.rs"]
 mod secrets;
+#[path = "machines/standalone.rs"]
+mod standalone;
 
 use std::process::ExitCode;
 
@@ -48,6 +50,7 @@ const TESTS: &[(&str, Test)] = &[
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
+    ("the_scheduler_and_the_controllers_run_alone", standalone::scheduler_and_controllers),
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
     (S3_TEST, backups::s3),
     ("certificates_renew_themselves", certificates::renewal),

@@ -13,7 +13,7 @@ use kontiki_deploy::spec::Mount;
 use serde_json::Value;
 
 /// The subcommands whose `--config` is a file of flags; `kontiki up` has one of another kind.
-const WITH_SETTINGS: [&str; 3] = ["server", "agent", "apiserver"];
+const WITH_SETTINGS: [&str; 5] = ["server", "agent", "apiserver", "scheduler", "controllers"];
 
 // Lists `--config` in the help. `expand` has consumed the flag by the time clap runs, so clap sees only a second one.
 #[derive(clap::Args)]

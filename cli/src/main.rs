@@ -68,6 +68,12 @@ enum Command {
     Kubeconfig(cluster::Arguments<kubeconfig::Command>),
     /// Run a standalone API server on etcd or `kontiki store`, with kube-apiserver's flags
     Apiserver(commands::apiserver::Arguments),
+    /// Run a standalone scheduler against the API server of a kubeconfig
+    #[command(args_override_self = true, next_line_help = true)]
+    Scheduler(commands::standalone::SchedulerArguments),
+    /// Run standalone controllers against the API server of a kubeconfig
+    #[command(args_override_self = true, next_line_help = true)]
+    Controllers(Box<commands::standalone::ControllersArguments>),
     /// Run a member of an etcd-compatible store, with etcd's flags
     Store(commands::store::Arguments),
     /// Save, inspect and restore store snapshots
@@ -100,7 +106,10 @@ enum Command {
 
 impl Command {
     fn is_daemon(&self) -> bool {
-        matches!(self, Self::Server(_) | Self::Agent(_) | Self::Apiserver(_) | Self::Store(_))
+        matches!(
+            self,
+            Self::Server(_) | Self::Agent(_) | Self::Apiserver(_) | Self::Scheduler(_) | Self::Controllers(_) | Self::Store(_)
+        )
     }
 }
 
@@ -174,6 +183,8 @@ fn main() -> ExitCode {
         Command::Secrets(arguments) => arguments.run(secrets::run).map(|()| ExitCode::SUCCESS),
         Command::Kubeconfig(arguments) => arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS),
         Command::Apiserver(arguments) => commands::apiserver::run(&arguments),
+        Command::Scheduler(arguments) => commands::standalone::run_scheduler(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::Controllers(arguments) => commands::standalone::run_controllers(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Store(arguments) => commands::store::run(&arguments),
         Command::Snapshot(arguments) => commands::snapshot::run(arguments).map(|()| ExitCode::SUCCESS),
         Command::Image(arguments) => commands::image::run(arguments).map(|()| ExitCode::SUCCESS),

@@ -15,8 +15,9 @@ const INTRODUCTION: &str = "\
 
 Every command with its flags. `make docs` generates this page from the flag definitions.
 
-`kontiki server` and `kontiki agent` take a setting from the command line, from the YAML file that `--config` names, or from the
-environment, in that order of precedence. The file is a map from flag names, without the dashes, to strings, numbers or booleans:
+`kontiki server`, `agent`, `scheduler` and `controllers` take a setting from the command line, from the YAML file that `--config`
+names, or from the environment, in that order of precedence.
+The file is a map from flag names, without the dashes, to strings, numbers or booleans:
 
 ```yaml
 cluster-cidr: 10.244.0.0/16

@@ -241,6 +241,9 @@ pub struct ClusterSpec {
     /// How its nodes become members.
     #[serde(default)]
     pub formation: Formation,
+    /// Whether the nodes run plain processes. If it was never given, their settings omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process_runtime: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// Which addresses it has.
@@ -290,6 +293,7 @@ impl ClusterSpec {
             agents,
             members: None,
             formation: Formation::Join,
+            process_runtime: None,
             port,
             ip_family: IpFamily::default(),
             extras: BTreeMap::new(),

@@ -63,7 +63,8 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
     let options = |identity| {
-        let options = arguments.node.options(identity, arguments.data_dir.clone(), flags.all.clone())?;
+        let mut options = arguments.node.options(identity, arguments.data_dir.clone(), flags.all.clone())?;
+        options.process_hidden_paths.extend(arguments.join.token_file.clone());
         anyhow::Ok(agent::Options { loopback_load_balancers: arguments.loopback_load_balancer_cidr, ..options })
     };
     super::runtime()?.block_on(async {

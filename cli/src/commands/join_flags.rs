@@ -19,7 +19,7 @@ pub struct JoinFlags {
     token: Option<String>,
     /// File that holds the join token, which keeps it out of the process list
     #[arg(long, value_name = "FILE", requires = "join", env = "KONTIKI_TOKEN_FILE")]
-    token_file: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
 }
 
 impl JoinFlags {

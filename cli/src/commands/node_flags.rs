@@ -34,6 +34,20 @@ pub struct NodeFlags {
     /// Program routes and tunnels to other nodes' pod CIDRs; auto does unless CNI plugins or a CRI runtime own the pod network
     #[arg(long, default_value = "auto", value_parser = ["auto", "always", "never"], env = "KONTIKI_POD_ROUTES")]
     pod_routes: String,
+    /// Run pods whose RuntimeClass has the handler `process`: programs of the node, which can read its file system
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_ENABLE_PROCESS_RUNTIME"
+    )]
+    enable_process_runtime: bool,
+    /// Further absolute paths to hide from plain processes, comma-separated; `kontiki up` sets it for its nodes
+    #[arg(long, value_name = "PATHS", value_delimiter = ',', value_parser = hidden_path, env = "KONTIKI_PROCESS_HIDDEN_PATHS")]
+    process_hidden_paths: Vec<String>,
     /// Port of the kubelet API
     #[arg(long, default_value_t = 10250, env = "KONTIKI_PORT")]
     pub port: u16,
@@ -67,7 +81,15 @@ impl NodeFlags {
     pub fn validate(&self) -> Result<()> {
         labels(&self.node_labels)?;
         taints(&self.register_with_taints)?;
+        self.process_hidden_paths()?;
         agent::check_files(self.kubelet_config.as_deref(), self.registries_file.as_deref(), self.credential_providers().as_ref())
+    }
+
+    fn process_hidden_paths(&self) -> Result<Vec<PathBuf>> {
+        if !self.enable_process_runtime && !self.process_hidden_paths.is_empty() {
+            bail!("--process-hidden-paths requires --enable-process-runtime");
+        }
+        Ok(self.process_hidden_paths.iter().map(PathBuf::from).collect())
     }
 
     fn credential_providers(&self) -> Option<(PathBuf, PathBuf)> {
@@ -96,6 +118,8 @@ impl NodeFlags {
             },
             cluster_domain: identity.cluster_domain,
             loopback_load_balancers: None,
+            enable_process_runtime: self.enable_process_runtime,
+            process_hidden_paths: self.process_hidden_paths()?,
             port: self.port,
             registries_file: self.registries_file.clone(),
             image_proxy: self.image_proxy.clone(),
@@ -119,6 +143,12 @@ pub fn until_sigpwr() -> Result<CancellationToken> {
         token.cancel();
     });
     Ok(stops)
+}
+
+/// The result is text, because a local node gets a mount for each path that its environment gives to a flag of type `PathBuf`.
+fn hidden_path(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
+    if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }
 }
 
 /// Parses an IPv4 address that an IPv6 address may follow.

@@ -44,6 +44,17 @@ pub struct Arguments {
     /// Registry mirrors and credentials for the nodes, in the format of k3s' registries.yaml
     #[arg(long, value_name = "FILE", env = "KONTIKI_REGISTRIES")]
     registries: Option<PathBuf>,
+    /// Let the nodes run pods whose RuntimeClass has the handler `process`: programs of the node, without an image
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        env = "KONTIKI_ENABLE_PROCESS_RUNTIME"
+    )]
+    enable_process_runtime: Option<bool>,
     /// Host port of the API server [default: 6443]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
@@ -108,6 +119,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
     Request {
         servers: arguments.servers.or(file.servers),
         agents: arguments.agents.or(file.agents),
+        process_runtime: arguments.enable_process_runtime,
         port: arguments.port.or(file.port),
         ip_family: arguments.ip_family.or(file.ip_family),
         offline: arguments.offline,

@@ -55,7 +55,11 @@ impl Worker {
         observed: &Observed,
     ) -> Result<(), NotStarted> {
         let around = self.surroundings(pod, spec, self.addresses(pod, observed)).await?;
-        let image = self.image(pod, spec).await.map_err(NotStarted::from)?;
+        let image = if self.options.runtime.runs_processes(sandbox) {
+            None
+        } else {
+            Some(self.image(pod, spec).await.map_err(NotStarted::from)?)
+        };
         let processes = processes(pod, &spec.name, observed);
         let config = self.settle(pod, spec, around, image, attempt, processes).await.map_err(|message| {
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
@@ -108,18 +112,22 @@ impl Worker {
         Ok(Dependencies { addresses, sources, folders })
     }
 
-    /// How a container is to run; or why it cannot, in Kubernetes' words.
+    /// How a container is to run; or why it cannot, in Kubernetes' words. A plain process has no `image`.
     async fn settle(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
         around: Dependencies,
-        image: String,
+        image: Option<String>,
         attempt: u32,
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
         let Dependencies { addresses, sources, folders } = around;
-        let user = self.options.images.image_status(&image).await.ok().flatten().map(|image| image.user).unwrap_or_default();
+        let status = match &image {
+            Some(image) => self.options.images.image_status(image).await.ok().flatten(),
+            None => None,
+        };
+        let user = status.map(|image| image.user).unwrap_or_default();
         if let Some(message) = config::root_refusal(pod, spec, &user) {
             return Err(message);
         }
@@ -135,7 +143,7 @@ impl Worker {
         let devices = blocks.iter().map(shown).chain(given.devices).collect();
         seen.extend(blocks.into_iter().chain(given.mounts));
         let parts = Parts {
-            image,
+            image: image.or_else(|| spec.image.clone()).unwrap_or_default(),
             environment,
             mounts: seen,
             devices,

@@ -346,11 +346,12 @@ fn volume_mount(mount: &VolumeMount) -> Value {
     status
 }
 
-/// The name of the image that a container has, as other runtimes report it: completed, with its tag.
+/// The name of the image that a container has, as other runtimes report it: completed, with its tag. That of a plain
+/// process is only a label and stays as it is.
 fn image_name(spec: &ContainerSpec, container: &Container) -> String {
     let named = container.labels.get(config::IMAGE).or(spec.image.as_ref());
     let wanted = named.unwrap_or(&container.image);
-    let reference = crate::images::name::parse(wanted).ok();
+    let reference = crate::images::name::parse(wanted).ok().filter(|_| container.image_ref != crate::runtime::PROCESS_HANDLER);
     reference.map_or_else(|| wanted.to_owned(), |reference| reference.whole())
 }
 

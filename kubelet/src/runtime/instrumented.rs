@@ -56,6 +56,10 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("list_podsandbox", self.0.list_sandboxes()).await
     }
 
+    fn runs_processes(&self, sandbox_id: &str) -> bool {
+        self.0.runs_processes(sandbox_id)
+    }
+
     async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
         timed("create_container", self.0.create_container(sandbox_id, config)).await
     }

@@ -29,6 +29,9 @@ pub use self::{
 };
 use crate::cgroups::huge_pages::Pages;
 
+/// The RuntimeClass handler that runs programs of the node instead of images. Also the `image_ref` of such a container.
+pub const PROCESS_HANDLER: &str = "process";
+
 /// Why the runtime could not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {

@@ -28,6 +28,10 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
     /// All sandboxes of the node.
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
+    /// Whether a sandbox's containers are plain processes, which need no image. Only the embedded runtime has them.
+    fn runs_processes(&self, _sandbox_id: &str) -> bool {
+        false
+    }
     /// Creates a container and returns its ID.
     async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError>;
     /// Starts a container.

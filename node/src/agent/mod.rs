@@ -3,6 +3,7 @@
 mod certificate_rotation;
 mod hooks;
 mod options;
+mod processes;
 mod shim;
 
 use std::{
@@ -212,6 +213,7 @@ async fn start_runtime(
     let runtime = embedded::Options {
         data: options.data_dir.clone(),
         run: options.run_dir.clone(),
+        process_hidden_paths: processes::hidden_paths(options),
         shim: shim::install(options.shim, &options.run_dir)?,
         puller: Puller::new(Arc::clone(&images), registries, options.image_proxy.clone(), pulls_max),
         images,

@@ -44,6 +44,10 @@ pub struct Options {
     pub cluster_domain: String,
     /// LoadBalancer addresses in 127.0.0.0/8 that pods can reach.
     pub loopback_load_balancers: Option<LoopbackRange>,
+    /// Whether pods with the RuntimeClass handler `process` run.
+    pub enable_process_runtime: bool,
+    /// Paths that such pods do not see, in addition to the agent's own files.
+    pub process_hidden_paths: Vec<PathBuf>,
     /// Port of the kubelet API.
     pub port: u16,
     /// A `registries.yaml` in k3s' format.

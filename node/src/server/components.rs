@@ -1,9 +1,11 @@
-//! Starts the controllers and the scheduler. They run on every server and are active on the one that holds their Lease.
+//! Starts the controllers and the scheduler. They run on every server that does not disable them, and are active in the process
+//! that holds their Lease.
 
-use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use kontiki_apiserver::{component::Component, service::Handle};
+use kontiki_client::Client;
 use kontiki_controllers::{certificates::Signer, node_ipam::Network, node_lifecycle::Rates};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -14,14 +16,12 @@ use crate::{
 };
 
 /// Port of kube-controller-manager.
-pub(crate) const CONTROLLERS_PORT: u16 = 10257;
+pub const CONTROLLERS_PORT: u16 = 10257;
 /// Port of kube-scheduler.
-pub(crate) const SCHEDULER_PORT: u16 = 10259;
+pub const SCHEDULER_PORT: u16 = 10259;
 
 /// Configuration of the controllers.
 pub struct ControllerOptions {
-    /// CA certificate that is published in every namespace, with which pods verify the API server.
-    pub root_ca: PathBuf,
     /// CA that signs approved CertificateSigningRequests. Without it they stay unsigned.
     pub signing_ca: Option<Pair>,
     /// Pod CIDRs from which each node gets a range: one, or one for each IP family.
@@ -34,63 +34,97 @@ pub struct ControllerOptions {
     pub eviction_rates: Rates,
 }
 
-/// The controllers and the scheduler, with their files read.
-pub(super) struct Components {
-    options: ControllerOptions,
-    /// Leader-election identity; unique for each start of the process.
-    identity: String,
-    root_ca: String,
-    signer: Option<Arc<Signer>>,
-}
-
-impl Components {
-    pub(super) fn prepare(server_name: &str, options: ControllerOptions) -> Result<Self> {
+impl ControllerOptions {
+    /// Reads the files. `root_ca` is the PEM certificate that is published in every namespace, for pods to verify the API server.
+    pub(crate) fn prepare(self, root_ca: String) -> Result<Controllers> {
         let signer = |(certificate, key): &Pair| {
             let signer = Signer::from_pem(&read_text(certificate)?, &read_text(key)?);
             signer.map(Arc::new).with_context(|| format!("cluster signing CA {}", certificate.display()))
         };
-        Ok(Self {
-            identity: format!("{server_name}_{}", uuid::Uuid::new_v4()),
-            root_ca: read_text(&options.root_ca)?,
-            signer: options.signing_ca.as_ref().map(signer).transpose()?,
-            options,
-        })
+        Ok(Controllers { root_ca, signer: self.signing_ca.as_ref().map(signer).transpose()?, options: self })
     }
+}
 
-    pub(super) fn start(self, api_server: &Handle, cancel: &CancellationToken) {
-        let controllers = kontiki_controllers::Options {
-            client: client::in_process(api_server, "system:kube-controller-manager"),
-            identity: self.identity.clone(),
+/// The controllers' configuration, with its files read.
+pub(crate) struct Controllers {
+    options: ControllerOptions,
+    root_ca: String,
+    signer: Option<Arc<Signer>>,
+}
+
+impl Controllers {
+    pub(crate) fn connect(self, client: Client, identity: String) -> kontiki_controllers::Options {
+        kontiki_controllers::Options {
+            client,
+            identity,
             root_ca: self.root_ca,
             signer: self.signer,
             pod_networks: self.options.pod_networks,
             legacy_token_clean_up_period: self.options.legacy_token_clean_up_period,
             node_monitor_grace_period: self.options.node_monitor_grace_period,
             eviction_rates: self.options.eviction_rates,
-        };
-        let scheduler = kontiki_scheduler::Options::new(client::in_process(api_server, "system:kube-scheduler"), self.identity);
+        }
+    }
+}
+
+/// A leader-election identity, unique for each start of the process.
+pub(crate) fn identity(host: &str) -> String {
+    format!("{host}_{}", uuid::Uuid::new_v4())
+}
+
+/// The metrics of one component, with those of its client and its process.
+pub(crate) fn registry(register: fn(&mut Registry)) -> Registry {
+    let mut metrics = Registry::default();
+    register(&mut metrics);
+    kontiki_client::metrics::register(&mut metrics);
+    kontiki_metrics::process::register(&mut metrics);
+    metrics
+}
+
+/// Those of the controllers and the scheduler that a server runs.
+pub(super) struct Components {
+    identity: String,
+    controllers: Option<Controllers>,
+    has_scheduler: bool,
+}
+
+impl Components {
+    pub(super) fn prepare(
+        server_name: &str,
+        controllers: Option<ControllerOptions>,
+        root_ca: &Path,
+        has_scheduler: bool,
+    ) -> Result<Self> {
+        let controllers = controllers.map(|options| options.prepare(read_text(root_ca)?)).transpose()?;
+        Ok(Self { identity: identity(server_name), controllers, has_scheduler })
+    }
+
+    pub(super) fn start(self, api_server: &Handle, cancel: &CancellationToken) {
+        let client = |user| client::in_process(api_server, user);
+        let controllers = self
+            .controllers
+            .map(|controllers| controllers.connect(client("system:kube-controller-manager"), self.identity.clone()));
+        let scheduler =
+            self.has_scheduler.then(|| kontiki_scheduler::Options::new(client("system:kube-scheduler"), self.identity));
         let (api_server, cancel) = (api_server.clone(), cancel.clone());
         tokio::spawn(async move {
             // Until the bootstrap RBAC roles exist, a request for a Lease is denied and retried only after a backoff.
-            if cancel.run_until_cancelled(api_server.bootstrapped()).await.is_some() {
+            if cancel.run_until_cancelled(api_server.bootstrapped()).await.is_none() {
+                return;
+            }
+            if let Some(controllers) = controllers {
                 tokio::spawn(kontiki_controllers::run(controllers, cancel.clone()));
+            }
+            if let Some(scheduler) = scheduler {
                 tokio::spawn(kontiki_scheduler::run(scheduler, cancel));
             }
         });
     }
-}
 
-/// The metrics endpoints that Kubernetes serves from separate processes, on the ports where monitoring expects them.
-pub(super) fn metrics_endpoints(address: IpAddr) -> [Component; 2] {
-    let component = |port: u16, register: fn(&mut Registry)| {
-        let mut metrics = Registry::default();
-        register(&mut metrics);
-        kontiki_client::metrics::register(&mut metrics);
-        kontiki_metrics::process::register(&mut metrics);
-        Component::new((address, port).into(), metrics)
-    };
-    [
-        component(CONTROLLERS_PORT, kontiki_controllers::metrics::register),
-        component(SCHEDULER_PORT, kontiki_scheduler::metrics::register),
-    ]
+    /// The metrics endpoints that Kubernetes serves from separate processes, on the ports where monitoring expects them.
+    pub(super) fn metrics_endpoints(&self, address: IpAddr) -> impl Iterator<Item = Component> + use<> {
+        let endpoint = |port: u16, register: fn(&mut Registry)| Component::new((address, port).into(), registry(register));
+        let controllers = self.controllers.is_some().then(|| endpoint(CONTROLLERS_PORT, kontiki_controllers::metrics::register));
+        controllers.into_iter().chain(self.has_scheduler.then(|| endpoint(SCHEDULER_PORT, kontiki_scheduler::metrics::register)))
+    }
 }

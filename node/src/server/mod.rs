@@ -1,6 +1,6 @@
 //! A control-plane node: a store member, an API server, the controllers and the scheduler in one process.
 
-mod components;
+pub(crate) mod components;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -10,8 +10,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use self::components::Components;
-pub use self::components::ControllerOptions;
-pub(crate) use self::components::{CONTROLLERS_PORT, SCHEDULER_PORT};
+pub use self::components::{CONTROLLERS_PORT, ControllerOptions, SCHEDULER_PORT};
 use crate::{
     api_server,
     files::{self, Pair},
@@ -23,8 +22,12 @@ pub struct Options {
     pub store: kontiki_store::Options,
     /// The API server. The metrics endpoints of the controllers and the scheduler are added to its listeners.
     pub api_server: api_server::Options,
-    /// The controllers.
-    pub controllers: ControllerOptions,
+    /// The controllers, unless they run in another process.
+    pub controllers: Option<ControllerOptions>,
+    /// The CA certificate that the controllers publish in every namespace, for pods to verify the API server.
+    pub root_ca: PathBuf,
+    /// False if the scheduler runs in another process.
+    pub has_scheduler: bool,
 }
 
 /// The files of a server's API and controllers: named by flags, or kept by [`crate::cluster::server`].
@@ -72,10 +75,10 @@ pub(crate) struct Prepared {
 }
 
 pub(crate) fn prepare(options: Options) -> Result<Prepared> {
-    let Options { store, mut api_server, controllers } = options;
-    api_server.entrances.components.extend(components::metrics_endpoints(api_server.advertise.ip()));
-    let name = api_server.name.clone();
-    Ok(Prepared { store, api_server: api_server.prepare()?, components: Components::prepare(&name, controllers)? })
+    let Options { store, mut api_server, controllers, root_ca, has_scheduler } = options;
+    let components = Components::prepare(&api_server.name, controllers, &root_ca, has_scheduler)?;
+    api_server.entrances.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
+    Ok(Prepared { store, api_server: api_server.prepare()?, components })
 }
 
 impl Prepared {

@@ -10,13 +10,14 @@ mod metrics;
 mod pod;
 mod policy;
 mod restricted;
+mod runtime;
 
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use kontiki_api::{
     object::{Pointer, meta, text},
-    resources::{NAMESPACES, PODS},
+    resources::{NAMESPACES, PODS, RUNTIME_CLASSES},
     status::Status,
 };
 use serde_json::Value;
@@ -26,6 +27,7 @@ pub use configuration::Configuration;
 pub use metrics::register;
 use pod::Pod;
 use policy::{LevelVersion, Policy, Violations, evaluate};
+use runtime::Runtime;
 
 /// Workloads, and where their pods' template is.
 const WORKLOADS: [(&str, &str, &str); 8] = [
@@ -89,7 +91,12 @@ impl Plugin for PodSecurity {
             exempt(request, "runtimeClass");
             return Ok(());
         }
-        judge(request, &policy, &Pod::of(holder), is_pod)
+        let runtime = match Runtime::read(&context.storage, holder).await? {
+            // A workload may be created before its RuntimeClass. Its pods are checked when they are created.
+            Runtime::Unknown if !is_pod => Runtime::Containers,
+            runtime => runtime,
+        };
+        judge(request, &policy, &Pod { runtime, ..Pod::of(holder) }, is_pod)
     }
 }
 
@@ -158,7 +165,8 @@ impl PodSecurity {
         }
         let mut pods = lookup::list(&context.storage, &PODS, name);
         pods.retain(|pod| !self.is_exempt_class(pod));
-        warnings_of(&policy, name, &pods).into_iter().for_each(|warning| request.warn(warning));
+        let classes = lookup::list(&context.storage, &RUNTIME_CLASSES, "");
+        warnings_of(&policy, name, &pods, &classes).into_iter().for_each(|warning| request.warn(warning));
         Ok(())
     }
 
@@ -169,10 +177,11 @@ impl PodSecurity {
     }
 }
 
-fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value]) -> Vec<String> {
+fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value], classes: &[Value]) -> Vec<String> {
     let mut groups: Vec<(String, String, usize)> = Vec::new();
     for pod in pods.iter().take(NAMED_MAX) {
-        let Some(violations) = evaluate(policy.enforce, &Pod::of(pod)) else { continue };
+        let checked = Pod { runtime: Runtime::find(classes, pod), ..Pod::of(pod) };
+        let Some(violations) = evaluate(policy.enforce, &checked) else { continue };
         let reasons = violations.reasons();
         match groups.iter_mut().find(|(known, ..)| *known == reasons) {
             Some((_, first, count)) => {

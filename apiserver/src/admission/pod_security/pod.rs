@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use kontiki_api::object::meta;
 use serde_json::Value;
 
+use super::runtime::Runtime;
+
 const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// A pod or a template of one.
@@ -12,6 +14,8 @@ pub struct Pod<'a> {
     pub annotations: Vec<(&'a str, &'a str)>,
     pub spec: &'a Value,
     pub containers: Vec<&'a Value>,
+    /// [`Self::of`] assumes containers; the caller looks the RuntimeClass up.
+    pub runtime: Runtime,
 }
 
 /// What one check found.
@@ -35,6 +39,7 @@ impl<'a> Pod<'a> {
             annotations: annotations.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?))).collect(),
             spec,
             containers: containers.collect(),
+            runtime: Runtime::default(),
         }
     }
 

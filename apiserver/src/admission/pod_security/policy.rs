@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     baseline,
     pod::{Finding, Pod},
-    restricted,
+    restricted, runtime,
 };
 
 /// What a level has to be.
@@ -198,6 +198,7 @@ pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
         when(baseline && !hardened_seccomp && has(19), baseline::seccomp),
         if baseline { baseline::sysctls(pod, has) } else { None },
         when(baseline, baseline::host_process),
+        when(baseline, runtime::check),
         when(restricted && has(8) && !windows, restricted::privilege_escalation),
         when(hardened_capabilities && !windows, restricted::capabilities),
         when(hardened_proc_mount, baseline::proc_mount),

@@ -156,7 +156,7 @@ fn labels_that_mean_nothing_are_refused_and_existing_pods_warned_of() {
     let pod = |name: &str| json!({"metadata": {"name": name}, "spec": {"hostPID": true}});
     let policy = Policy { enforce: level("baseline:v1.30"), ..Policy::default() };
     assert_eq!(
-        warnings_of(&policy, "a", &[pod("y"), pod("x"), json!({"metadata": {"name": "z"}, "spec": {}})]),
+        warnings_of(&policy, "a", &[pod("y"), pod("x"), json!({"metadata": {"name": "z"}, "spec": {}})], &[]),
         [
             "existing pods in namespace \"a\" violate the new PodSecurity enforce level \"baseline:v1.30\"",
             "x (and 1 other pod): host namespaces",

@@ -11,7 +11,7 @@ use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFE
 use super::backup_flags::BackupFlags;
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
-    commands::{join_flags::JoinFlags, node_flags::NodeFlags},
+    commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags},
     config_file::ConfigFlag,
 };
 
@@ -113,30 +113,28 @@ pub struct Arguments {
     /// Pod CIDR, or IPV4_CIDR,IPV6_CIDR for dual-stack
     #[arg(long, default_value = "10.244.0.0/16", env = "KONTIKI_CLUSTER_CIDR")]
     pub(super) cluster_cidr: String,
-    /// Prefix length of each node's IPv4 pod CIDR
-    #[arg(long, visible_alias = "node-cidr-mask-size-ipv4", default_value_t = 24, env = "KONTIKI_NODE_CIDR_MASK_SIZE")]
-    pub(super) node_cidr_mask_size: u8,
-    /// Prefix length of each node's IPv6 pod CIDR
-    #[arg(long, default_value_t = 64, env = "KONTIKI_NODE_CIDR_MASK_SIZE_IPV6")]
-    pub(super) node_cidr_mask_size_ipv6: u8,
-    /// Seconds without a heartbeat after which a node is marked not ready
-    #[arg(long, default_value_t = 50, env = "KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS")]
-    pub(super) node_monitor_grace_period_seconds: u64,
-    /// Failed nodes per second and zone whose pods are evicted; 0 disables eviction
-    #[arg(long, default_value_t = 0.1, env = "KONTIKI_NODE_EVICTION_RATE")]
-    pub(super) node_eviction_rate: f64,
-    /// Replaces --node-eviction-rate in a large, unhealthy zone
-    #[arg(long, default_value_t = 0.01, env = "KONTIKI_SECONDARY_NODE_EVICTION_RATE")]
-    pub(super) secondary_node_eviction_rate: f64,
-    /// Fraction of not-ready nodes at which a zone is unhealthy, from 0 to 1
-    #[arg(long, default_value_t = 0.55, env = "KONTIKI_UNHEALTHY_ZONE_THRESHOLD")]
-    pub(super) unhealthy_zone_threshold: f64,
-    /// Number of nodes above which a zone is large; eviction stops in an unhealthy zone that is not large
-    #[arg(long, default_value_t = 50, env = "KONTIKI_LARGE_CLUSTER_SIZE_THRESHOLD")]
-    pub(super) large_cluster_size_threshold: usize,
-    /// Hours that an auto-generated legacy ServiceAccount token Secret may stay unused before it is cleaned up
-    #[arg(long, default_value_t = 8760, env = "KONTIKI_LEGACY_SERVICE_ACCOUNT_TOKEN_CLEAN_UP_PERIOD_HOURS")]
-    pub(super) legacy_service_account_token_clean_up_period_hours: u64,
+    #[command(flatten)]
+    pub(super) controllers: ControllerFlags,
+    /// Run no controllers; `kontiki controllers` or another server has to
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_CONTROLLERS"
+    )]
+    pub(super) disable_controllers: bool,
+    /// Run no scheduler; `kontiki scheduler` or another server has to
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_SCHEDULER"
+    )]
+    pub(super) disable_scheduler: bool,
     /// Service CIDR, or one for each IP family, comma-separated; the first is the default family
     #[arg(long, default_value = "10.96.0.0/16", env = "KONTIKI_SERVICE_CLUSTER_IP_RANGE")]
     pub(super) service_cluster_ip_range: String,

@@ -18,7 +18,10 @@ use kontiki_node::{
 
 pub use self::flags::Arguments;
 use self::{backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
-use super::node_flags::{NodeFlags, until_sigpwr};
+use super::{
+    controller_flags::ControllerFlags,
+    node_flags::{NodeFlags, until_sigpwr},
+};
 use crate::config_file::FlagValues;
 
 pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
@@ -26,6 +29,7 @@ pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
 /// Runs the server until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
+    check_controller_flags(arguments, flags)?;
     let (runtime, join) = (super::server_runtime()?, arguments.join.read()?);
     if arguments.cluster_reset.is_some() {
         let revision = runtime.block_on(cluster::server::reset(cluster_options(arguments, flags, join)?))?;
@@ -50,11 +54,21 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 /// Validates the flags of `kontiki install server`, and reads the token.
 pub fn check_for_service(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
     ensure!(arguments.cluster_reset.is_none(), "--cluster-reset runs once: stop the service and give it to `kontiki server`");
+    check_controller_flags(arguments, flags)?;
     let join = cluster_options(arguments, flags, arguments.join.read()?)?.join;
     ensure!(arguments.cluster_init.is_some() || join.is_some(), "`kontiki install server` requires --cluster-init or --join");
     options::validate(arguments)?;
     arguments.node.validate()?;
     Ok(join)
+}
+
+fn check_controller_flags(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
+    const REASON: &str = "has no effect with --disable-controllers; give it to `kontiki controllers`";
+    if !arguments.disable_controllers {
+        return Ok(());
+    }
+    ensure!(arguments.explicit.cluster_signing_cert_file.is_none(), "--cluster-signing-cert-file {REASON}");
+    flags.refuse::<ControllerFlags>(REASON)
 }
 
 fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>) -> Result<cluster::server::Options> {
@@ -93,6 +107,8 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
         kubeconfig: std::path::absolute(&cluster.write_kubeconfig).context("--write-kubeconfig")?,
         store_client_port: arguments.store_client_port,
         store_peer_port: arguments.store_peer_port,
+        has_controllers: !arguments.disable_controllers,
+        has_scheduler: !arguments.disable_scheduler,
         kubelet_port: (!cluster.disable_agent).then_some(arguments.node.port),
     })
 }
@@ -107,10 +123,13 @@ async fn run_in_cluster(
     options::validate(arguments)?;
     arguments.node.validate()?;
     options.backups.check()?;
+    let mut private_paths = options.private_paths();
+    private_paths.extend(arguments.join.token_file.iter().chain(&arguments.audit_log_path).cloned());
     let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
-        let options = arguments.node.options(identity, data_dir, flags.all.clone())?;
+        let mut options = arguments.node.options(identity, data_dir, flags.all.clone())?;
+        options.process_hidden_paths.extend(private_paths);
         anyhow::Ok(EmbeddedAgent { options, runtime: runtime.handle().clone(), machine_stops: until_sigpwr()? })
     };
     let agent = agent_runtime.map(agent).transpose()?;

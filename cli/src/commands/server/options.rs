@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -15,11 +14,10 @@ use kontiki_apiserver::{
     auth::{front_proxy::UserHeaders, user::Anonymous},
     server::ListenOptions,
 };
-use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
 use kontiki_node::{
     api_server::{self, Audit, Signing},
     cluster,
-    server::{self, ControllerOptions, Credentials},
+    server::{self, Credentials},
 };
 use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
 
@@ -50,7 +48,7 @@ pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
 pub fn validate(arguments: &Arguments) -> Result<()> {
     let initial = cluster_settings(arguments);
     ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4])).map_err(anyhow::Error::msg)?;
-    pod_networks(arguments, &initial.cluster_cidr)?;
+    arguments.controllers.options(&initial.cluster_cidr, None)?;
     settings(arguments, &issuer(&initial), BTreeMap::new())?;
     user_headers(arguments)?;
     audit(arguments).map(drop)
@@ -79,29 +77,19 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
         settings: settings(arguments, &issuer, flags)?,
         issuer,
     };
-    let controllers = ControllerOptions {
+    let controllers = || arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca);
+    let controllers = (!arguments.disable_controllers).then(controllers).transpose()?;
+    Ok(server::Options {
+        store,
+        api_server,
+        controllers,
         root_ca: credentials.root_ca,
-        signing_ca: credentials.signing_ca,
-        pod_networks: pod_networks(arguments, &cluster.cluster_cidr)?,
-        legacy_token_clean_up_period: Duration::from_secs(arguments.legacy_service_account_token_clean_up_period_hours * 3600),
-        node_monitor_grace_period: Duration::from_secs(arguments.node_monitor_grace_period_seconds),
-        eviction_rates: Rates {
-            node_eviction_rate: arguments.node_eviction_rate,
-            secondary_node_eviction_rate: arguments.secondary_node_eviction_rate,
-            unhealthy_zone_threshold: arguments.unhealthy_zone_threshold,
-            large_cluster_size_threshold: arguments.large_cluster_size_threshold,
-        },
-    };
-    Ok(server::Options { store, api_server, controllers })
+        has_scheduler: !arguments.disable_scheduler,
+    })
 }
 
 fn issuer(cluster: &cluster::settings::Settings) -> String {
     format!("https://kubernetes.default.svc.{}", cluster.cluster_domain)
-}
-
-fn pod_networks(arguments: &Arguments, cidrs: &str) -> Result<Vec<node_ipam::Network>> {
-    let masks = node_ipam::Masks { v4: arguments.node_cidr_mask_size, v6: arguments.node_cidr_mask_size_ipv6 };
-    node_ipam::networks(cidrs, masks).map_err(anyhow::Error::msg)
 }
 
 fn user_headers(arguments: &Arguments) -> Result<UserHeaders> {

@@ -67,12 +67,15 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
             differences.join("; ")
         );
     }
-    if stored.offline != requested.offline {
+    let switches =
+        |spec: &ClusterSpec| [("offline", spec.offline), ("enable-process-runtime", spec.process_runtime == Some(true))];
+    let changed = switches(stored).into_iter().zip(switches(requested)).find(|(stored, requested)| stored != requested);
+    if let Some(((flag, value), _)) = changed {
         let has_nodes = stored.nodes().iter().any(|node| faults::running(paths, node).is_some());
         ensure!(
             !has_nodes && supervisor::running(paths)?.is_none(),
-            "cluster {name} is running with --offline={}: to change that, stop it with `kontiki down --keep-data --name {name}`",
-            stored.offline
+            "cluster {name} is running with --{flag}={value}: to change that, stop it with \
+             `kontiki down --keep-data --name {name}`"
         );
     }
     Ok(())

@@ -80,5 +80,14 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         "registries-file": etc.join(registries::FILE),
         "image-proxy": egress::image_proxy(),
     });
-    merged(settings, identity)
+    merged(merged(settings, process_runtime(paths, spec)), identity)
+}
+
+/// The cluster's directory holds the keys of the node's server, and the other nodes' files.
+fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
+    match spec.process_runtime {
+        Some(true) => json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() }),
+        Some(false) => json!({ "enable-process-runtime": false }),
+        None => json!({}),
+    }
 }

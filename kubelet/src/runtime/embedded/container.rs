@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -10,7 +11,7 @@ use anyhow::Context;
 use kontiki_shim::protocol::{ContainerStatus, PROCESSES, Request, StartContainer};
 
 use super::{
-    Embedded, blocking, cdi, devices, failed, names,
+    Embedded, blocking, cdi, devices, failed, names, process,
     records::{self, ContainerRecord, SandboxRecord},
     rootfs,
     sandbox::now,
@@ -37,8 +38,13 @@ impl Embedded {
     pub(super) async fn make_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
         let sandbox =
             self.shared.state.sandbox(sandbox_id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox_id}")))?;
-        let image = self.shared.options.images.find(&config.image);
-        let image = image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?;
+        let image = if sandbox.runs_processes {
+            process::check(&self.shared.options, &config).map_err(|error| failed("create container", error))?;
+            Arc::new(process::image())
+        } else {
+            let image = self.shared.options.images.find(&config.image);
+            image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?
+        };
         let id = names::identifier();
         let record = ContainerRecord {
             id: id.clone(),
@@ -119,6 +125,7 @@ impl Embedded {
         let layers: Vec<PathBuf> = image.layers.iter().map(|digest| options.images.layer(digest)).collect();
         let writable = options.writable(&record.id);
         match &users {
+            _ if sandbox.runs_processes => process::mount_root(options, sandbox, &config, &writable, &root)?,
             Some(users) => users.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,
         }

@@ -13,6 +13,7 @@ mod devices;
 mod exec;
 mod names;
 mod pod_routes;
+mod process;
 mod records;
 mod rootfs;
 mod sandbox;
@@ -75,6 +76,8 @@ pub struct Options {
     pub images: Arc<ImageStore>,
     /// The way to get more.
     pub puller: Puller,
+    /// Paths of the node that plain processes do not see; `None` disables the `process` handler.
+    pub process_hidden_paths: Option<Vec<PathBuf>>,
     /// Control groups.
     pub hierarchies: Hierarchies,
     /// Addresses of the node: one, or one of each family.
@@ -179,6 +182,10 @@ impl RuntimeService for Embedded {
 
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
         Ok(self.shared.state.sandboxes())
+    }
+
+    fn runs_processes(&self, sandbox_id: &str) -> bool {
+        self.shared.state.sandbox(sandbox_id).is_some_and(|record| record.runs_processes)
     }
 
     async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {

@@ -29,6 +29,9 @@ pub struct SandboxRecord {
     pub attempt: u32,
     /// Host name inside the pod.
     pub hostname: String,
+    /// Whether its containers are plain processes.
+    #[serde(default)]
+    pub runs_processes: bool,
     /// Whether it shares the node's network.
     pub host_network: bool,
     /// Address; none on the node's network.

@@ -60,7 +60,7 @@ pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
 /// Mounts folders on one another, lowest first, with further ones by the option that they are for.
 ///
 /// The kernel takes a page of text about them, which paths of some thirty layers fill: it is told numbers of open descriptors.
-fn stack<'a>(
+pub fn stack<'a>(
     layers: impl DoubleEndedIterator<Item = &'a PathBuf>,
     others: &[(&str, &PathBuf)],
     at: &Path,

@@ -46,7 +46,10 @@ impl Embedded {
 
     /// Makes a sandbox; what was made is taken back if a part of it fails.
     pub(super) async fn make_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
-        if !HANDLERS.contains(&config.runtime_handler.as_str()) {
+        let runs_processes = config.runtime_handler == crate::runtime::PROCESS_HANDLER;
+        if runs_processes {
+            super::process::hidden_paths(&self.shared.options).map_err(|error| failed("failed to get sandbox runtime", error))?;
+        } else if !HANDLERS.contains(&config.runtime_handler.as_str()) {
             let message = format!("no runtime for {:?} is configured", config.runtime_handler);
             return Err(failed("failed to get sandbox runtime", message));
         }
@@ -60,6 +63,7 @@ impl Embedded {
             pod_name: config.pod_name.clone(),
             pod_namespace: config.pod_namespace.clone(),
             attempt: config.attempt,
+            runs_processes,
             hostname: config.hostname.clone(),
             host_network: config.host_network,
             address: addresses.first().copied(),

@@ -3,17 +3,18 @@
 use std::fs;
 
 use super::Embedded;
-use crate::runtime::{NotReady, RuntimeHandler, RuntimeStatus};
+use crate::runtime::{NotReady, PROCESS_HANDLER, RuntimeHandler, RuntimeStatus};
 
 impl Embedded {
     /// The runtime is part of the kubelet's process, so only its network can be unready.
     pub(super) fn runtime_status(&self) -> RuntimeStatus {
         let user_namespaces = has_user_namespaces();
         let handler = |name: &str| RuntimeHandler { name: name.to_owned(), recursive_read_only_mounts: true, user_namespaces };
+        let process = self.shared.options.process_hidden_paths.is_some().then_some(PROCESS_HANDLER);
         RuntimeStatus {
             runtime_not_ready: None,
             network_not_ready: self.check_network().err(),
-            handlers: ["", "runc"].map(handler).into(),
+            handlers: ["", "runc"].into_iter().chain(process).map(handler).collect(),
             supplemental_groups_policy: true,
         }
     }

@@ -50,9 +50,13 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+    fn transport_to(&self, servers: Vec<String>) -> Result<Arc<dyn Transport>> {
         let inner = HttpsTransport::new(HttpsConfig { servers, ..self.config.clone() })?;
-        Ok(Client::new(Arc::new(Authorized { inner, header: self.authorization.clone() }), &client::user_agent("kontiki")))
+        Ok(Arc::new(Authorized { inner, header: self.authorization.clone() }))
+    }
+
+    fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+        Ok(Client::new(self.transport_to(servers)?, &client::user_agent("kontiki")))
     }
 }
 
@@ -88,6 +92,16 @@ impl Cluster {
         // The URL may be a VIP that moves during a request. Listing it twice has a read retried once.
         let client = credentials.client_of(vec![cluster.server.clone(); 2])?;
         Ok(Self { client, url: cluster.server, is_kontiki, credentials })
+    }
+
+    /// A new connection to the cluster, with the kubeconfig's credentials.
+    pub(crate) fn transport(&self) -> Result<Arc<dyn Transport>> {
+        self.credentials.transport_to(vec![self.url.clone()])
+    }
+
+    /// The CA certificates that verify the API server, PEM.
+    pub(crate) fn ca(&self) -> &str {
+        &self.credentials.config.authority_pem
     }
 
     /// A client of particular servers, with the same credentials.

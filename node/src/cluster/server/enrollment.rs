@@ -129,9 +129,9 @@ fn check_ports(options: &Options, address: IpAddr, api_port: u16) -> Result<()> 
         (any, api_port, "API"),
         (address, options.store_client_port, "store clients"),
         (address, options.store_peer_port, "store peers"),
-        (address, CONTROLLERS_PORT, "controller metrics"),
-        (address, SCHEDULER_PORT, "scheduler metrics"),
     ];
+    ports.extend(options.has_controllers.then_some((address, CONTROLLERS_PORT, "controller metrics")));
+    ports.extend(options.has_scheduler.then_some((address, SCHEDULER_PORT, "scheduler metrics")));
     ports.extend(options.kubelet_port.map(|port| (any, port, "kubelet")));
     machine::check_ports(&ports)
 }

@@ -83,6 +83,10 @@ pub struct Options {
     pub store_client_port: u16,
     /// The store's peer port.
     pub store_peer_port: u16,
+    /// Whether the server runs the controllers, and so needs their port.
+    pub has_controllers: bool,
+    /// Whether the server runs the scheduler, and so needs its port.
+    pub has_scheduler: bool,
     /// The kubelet's port, unless the server runs no agent.
     pub kubelet_port: Option<u16>,
 }
@@ -94,6 +98,19 @@ impl Options {
 
     pub(super) fn pki(&self) -> PathBuf {
         self.directory().join("pki")
+    }
+
+    /// The files and directories that hold the server's keys or data.
+    #[must_use]
+    pub fn private_paths(&self) -> Vec<PathBuf> {
+        let backups = match &self.backups.location {
+            backup::Location::Local(directory) => Some(directory),
+            backup::Location::S3(_) => None,
+        };
+        let encryption = self.encryption.as_ref().map(|(path, _)| path);
+        let optional =
+            [self.store_dir.as_ref(), self.service_account_key.as_ref(), self.backups.secret_file.as_ref(), encryption, backups];
+        [&self.data_dir, &self.kubeconfig].into_iter().chain(optional.into_iter().flatten()).cloned().collect()
     }
 
     fn store_directory(&self) -> PathBuf {

@@ -1,0 +1,74 @@
+//! Kontiki's addition to the `baseline` level: a pod whose RuntimeClass has the handler `process` reads the node's file
+//! system, as one with a `hostPath` volume does.
+
+use kontiki_api::{object::text, registry, resources::RUNTIME_CLASSES, status::Status};
+use serde_json::Value;
+
+use super::pod::{Finding, Pod, finding};
+use crate::storage::Storage;
+
+/// The kubelet's handler for plain processes.
+const PROCESS_HANDLER: &str = "process";
+
+/// What a pod's RuntimeClass selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Runtime {
+    /// Containers from images. Also the runtime of a pod without a RuntimeClass.
+    #[default]
+    Containers,
+    /// Plain processes.
+    Processes,
+    /// The RuntimeClass does not exist, so the pod may have started with any handler, or may yet.
+    Unknown,
+}
+
+impl Runtime {
+    /// The runtime that a class selects; `None` for a class that was not found.
+    pub fn of_class(class: Option<&Value>) -> Self {
+        match class.map(|class| text(class, "/handler")) {
+            Some(PROCESS_HANDLER) => Self::Processes,
+            Some(_) => Self::Containers,
+            None => Self::Unknown,
+        }
+    }
+
+    /// Reads the class of a pod or template consistently: the cache may still hold a deleted class of the same name.
+    pub async fn read(storage: &Storage, holder: &Value) -> Result<Self, Status> {
+        let name = class_name(holder);
+        if name.is_empty() {
+            return Ok(Self::Containers);
+        }
+        let resource = registry::of(&RUNTIME_CLASSES).ok_or_else(Status::no_such_path)?;
+        match storage.get(resource, "", name).await {
+            Ok(class) => Ok(Self::of_class(Some(&class.encoded.value_without_owners()))),
+            Err(status) if status.code == 404 => Ok(Self::Unknown),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Looks the class of a pod up among `classes`.
+    pub fn find(classes: &[Value], pod: &Value) -> Self {
+        match class_name(pod) {
+            "" => Self::Containers,
+            name => Self::of_class(classes.iter().find(|class| text(class, "/metadata/name") == name)),
+        }
+    }
+}
+
+fn class_name(holder: &Value) -> &str {
+    text(holder, "/spec/runtimeClassName")
+}
+
+pub fn check(pod: &Pod<'_>) -> Option<Finding> {
+    let name = text(pod.spec, "/runtimeClassName");
+    match pod.runtime {
+        Runtime::Containers => None,
+        Runtime::Processes => finding(
+            "plain processes",
+            format!("RuntimeClass {name:?} has the handler {PROCESS_HANDLER:?}, which exposes the node's file system"),
+        ),
+        Runtime::Unknown => {
+            finding("unknown runtime", format!("RuntimeClass {name:?} does not exist, so its handler cannot be checked"))
+        }
+    }
+}

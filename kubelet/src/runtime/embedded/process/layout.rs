@@ -1,0 +1,183 @@
+//! Decides which of the node's mounts a plain process sees, and which paths are hidden in each. Pure.
+//!
+//! A hidden path is also hidden wherever a bind mount shows the same directory under another name.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    os::unix::ffi::OsStringExt,
+    path::{Path, PathBuf},
+};
+
+/// File system types that are left out, separated by spaces. They hold no programs, or accessing them may block indefinitely.
+const SKIPPED_TYPES: &str = "autofs binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts devtmpfs fuse fusectl hugetlbfs \
+                             mqueue nfsd nsfs proc rpc_pipefs securityfs sysfs tracefs";
+
+/// A line of `/proc/self/mountinfo`.
+#[derive(Debug)]
+pub struct MountInfo {
+    id: u64,
+    parent: u64,
+    /// `MAJOR:MINOR` of the file system.
+    device: String,
+    /// The directory of the file system that is mounted.
+    root: PathBuf,
+    point: PathBuf,
+    options: String,
+    fs_type: String,
+}
+
+/// A mount of the node that the container sees.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Layer {
+    /// The mount point, on the node and in the container.
+    pub point: PathBuf,
+    /// Comma-separated options of the mount, such as `noexec`.
+    pub options: String,
+    /// Paths to hide, relative to `point` and sorted.
+    pub hidden: Vec<PathBuf>,
+}
+
+/// Parses `/proc/self/mountinfo`.
+pub fn parse(table: &[u8]) -> Vec<MountInfo> {
+    let line = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let text = |index: usize| fields.get(index).map(|field| String::from_utf8_lossy(field).into_owned());
+        let separator = fields.iter().position(|field| *field == b"-")?;
+        Some(MountInfo {
+            id: text(0)?.parse().ok()?,
+            parent: text(1)?.parse().ok()?,
+            device: text(2)?,
+            root: unescape(fields.get(3)?),
+            point: unescape(fields.get(4)?),
+            options: text(5)?,
+            fs_type: text(separator + 1)?,
+        })
+    };
+    table.split(|byte| *byte == b'\n').filter_map(line).collect()
+}
+
+/// The kernel writes white space and backslashes as a backslash and three octal digits.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut bytes = parts.next().unwrap_or_default().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at(part.len().min(3));
+        bytes.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8).ok());
+        bytes.extend(rest);
+    }
+    OsString::from_vec(bytes).into()
+}
+
+/// The mount that a lookup of `path` ends in. Mounts that a later one covers are never returned.
+fn mount_of<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
+    let at_root = || mounts.iter().filter(|mount| mount.point == Path::new("/"));
+    let mut current = at_root().find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
+    // The bound ends a cycle in a table that changed while it was read.
+    for _ in mounts {
+        let children = mounts.iter().filter(|mount| mount.parent == current.id && mount.id != current.id);
+        let crossed = children.filter(|mount| path.starts_with(&mount.point));
+        let Some(next) = crossed.min_by_key(|mount| mount.point.components().count()) else { break };
+        current = next;
+    }
+    Some(current)
+}
+
+/// The other paths under which `path`, or a part of it, is mounted.
+fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
+    let Some(own) = mount_of(mounts, path) else { return Vec::new() };
+    let location = own.root.join(path.strip_prefix(&own.point).unwrap_or(path));
+    let alias = |mount: &MountInfo| {
+        let alias = match location.strip_prefix(&mount.root) {
+            Ok(below) => mount.point.join(below),
+            Err(_) if mount.root.starts_with(&location) => mount.point.clone(),
+            Err(_) => return None,
+        };
+        // The root of a local cluster's node is stored in that node's hidden directory.
+        let is_other = alias.parent().is_some() && !alias.starts_with(path);
+        (is_other && mount_of(mounts, &alias)?.id == mount.id).then_some(alias)
+    };
+    mounts.iter().filter(|mount| mount.device == own.device).filter_map(alias).collect()
+}
+
+/// The layers of a container's root, each after the one that contains it. Paths are absolute and have no symbolic links.
+///
+/// `hidden` paths are hidden under all their names, `replaced` ones only under the given name.
+pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> Vec<Layer> {
+    let aliases = hidden.iter().flat_map(|path| aliases(mounts, path));
+    let excluded: BTreeSet<PathBuf> = hidden.iter().chain(replaced).cloned().chain(aliases).collect();
+    let is_shown = |mount: &&MountInfo| {
+        let fs_type = mount.fs_type.split('.').next().unwrap_or_default();
+        !excluded.iter().any(|path| mount.point.starts_with(path))
+            && !SKIPPED_TYPES.split(' ').any(|skipped| skipped == fs_type)
+            && mount_of(mounts, &mount.point).is_some_and(|top| top.id == mount.id)
+    };
+    let layer = |mount: &MountInfo| Layer {
+        point: mount.point.clone(),
+        options: mount.options.clone(),
+        hidden: excluded.iter().filter_map(|path| path.strip_prefix(&mount.point).ok()).map(Path::to_owned).collect(),
+    };
+    let mut layers: Vec<Layer> = mounts.iter().filter(is_shown).map(layer).collect();
+    layers.sort_by(|one, other| one.point.cmp(&other.point));
+    layers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each layer as `POINT: HIDDEN HIDDEN`.
+    fn layers(table: &str, hidden: &[&str]) -> Vec<String> {
+        let hidden: Vec<PathBuf> = hidden.iter().map(PathBuf::from).collect();
+        let describe = |layer: Layer| {
+            let hidden: Vec<_> = layer.hidden.iter().map(|path| format!(" {}", path.display())).collect();
+            format!("{}:{}", layer.point.display(), hidden.concat())
+        };
+        plan(&parse(table.as_bytes()), &hidden, &["/tmp".into()]).into_iter().map(describe).collect()
+    }
+
+    #[test]
+    fn a_machine_shows_its_disks_and_no_kernel_or_covered_mounts() {
+        let table = "\
+24 30 0:23 / /run rw,nosuid shared:5 - tmpfs tmpfs rw
+30 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
+31 30 8:2 / /usr ro shared:2 - ext4 /dev/sda2 rw
+32 30 8:3 / /opt/old rw - ext4 /dev/sda3 rw
+33 30 8:4 / /opt rw - xfs /dev/sda4 rw
+34 30 0:40 / /home rw - autofs systemd-1 rw
+35 34 8:5 / /home rw - ext4 /dev/sda5 rw
+36 35 0:41 / /home/ann/remote rw - fuse.sshfs host: rw
+37 30 8:6 / /mnt/my\\040disk rw,noexec - ext4 /dev/sda6 rw
+38 24 0:42 / /run/user/1000 rw - tmpfs tmpfs rw
+39 30 0:43 / /tmp rw - tmpfs tmpfs rw
+";
+        assert_eq!(
+            layers(table, &["/run", "/opt/keys"]),
+            ["/: opt/keys run tmp", "/home:", "/mnt/my disk:", "/opt: keys", "/usr:"]
+        );
+    }
+
+    #[test]
+    fn a_hidden_directory_is_hidden_under_every_name() {
+        let table = "\
+1 1 8:1 / / rw - ext4 /dev/sda1 rw
+2 1 8:2 / /data rw - ext4 /dev/sda2 rw
+3 1 8:2 /kontiki /var/lib/kontiki rw - ext4 /dev/sda2 rw
+4 1 8:2 /kontiki/agent/kubelet /srv/kubelet rw - ext4 /dev/sda2 rw
+5 1 8:1 /tmp/programs /opt rw - ext4 /dev/sda1 rw
+";
+        assert_eq!(
+            layers(table, &["/var/lib/kontiki"]),
+            ["/: data/kontiki srv/kubelet tmp var/lib/kontiki", "/data: kontiki", "/opt:"]
+        );
+    }
+
+    #[test]
+    fn a_root_inside_a_hidden_directory_stays() {
+        let table = "\
+2 1 8:1 /state/node/fs/root / rw - ext4 /dev/sda1 rw
+3 2 8:1 /state/node /state/node rw - ext4 /dev/sda1 rw
+";
+        assert_eq!(layers(table, &["/state/node"]), ["/: state/node tmp"]);
+    }
+}

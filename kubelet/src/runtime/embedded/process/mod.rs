@@ -1,0 +1,46 @@
+//! The `process` RuntimeClass handler: containers that run a program of the node instead of an image.
+//!
+//! Only the root file system differs from other containers. [`layout`] selects what they see of the node, and
+//! [`rootfs`] mounts it.
+
+mod layout;
+mod rootfs;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+
+use super::{Options, records::SandboxRecord};
+use crate::{
+    images::ImageRecord,
+    runtime::{ContainerConfig, PROCESS_HANDLER},
+};
+
+/// The paths to hide from plain processes, or the error for a node that does not run any.
+pub fn hidden_paths(options: &Options) -> Result<&[PathBuf]> {
+    let disabled = || anyhow::anyhow!("this node does not run plain processes; start its agent with --enable-process-runtime");
+    options.process_hidden_paths.as_deref().ok_or_else(disabled)
+}
+
+/// Stands in for the image of a plain process: it has no layers, environment or user.
+pub fn image() -> ImageRecord {
+    ImageRecord { id: PROCESS_HANDLER.to_owned(), ..ImageRecord::default() }
+}
+
+/// Checks that a container of a `process` pod can run.
+pub fn check(options: &Options, config: &ContainerConfig) -> Result<()> {
+    hidden_paths(options)?;
+    ensure!(!config.command.is_empty(), "a plain process has no image and so no entrypoint; set the container's `command`");
+    Ok(())
+}
+
+/// Mounts a container's root file system at `path`.
+pub fn mount_root(
+    options: &Options,
+    sandbox: &SandboxRecord,
+    config: &ContainerConfig,
+    writable: &Path,
+    path: &Path,
+) -> Result<()> {
+    rootfs::Root { path, writable, owner: sandbox.first_user.unwrap_or(0) }.mount(hidden_paths(options)?, config)
+}

@@ -1,0 +1,158 @@
+//! The transport of a standalone component, which adds what a long-running client of an unknown API server needs.
+//!
+//! It reads the kubeconfig again when the credentials stop working, logs why requests fail, and presents a built-in resource that
+//! the server does not serve as an empty one, so that no informer waits for it.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode, Uri};
+use http_body_util::{BodyExt, Full};
+use kontiki_api::registry;
+use kontiki_client::{
+    Error,
+    transport::{ResponseBody, Transport},
+};
+use parking_lot::Mutex;
+
+use crate::cluster::operator::Cluster;
+
+/// Shortest time between two reads of the kubeconfig. It is short enough for a leader to keep its Lease.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two warnings about failed requests.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Connection {
+    kubeconfig: PathBuf,
+    ca: String,
+    transport: Mutex<Arc<dyn Transport>>,
+    is_connected: AtomicBool,
+    reloads: Throttle,
+    warnings: Throttle,
+    /// Paths of the resources that were logged as not served.
+    unserved: Mutex<BTreeSet<String>>,
+}
+
+#[derive(Default)]
+struct Throttle(Mutex<Option<Instant>>);
+
+impl Throttle {
+    /// Returns true at most once in `interval`.
+    fn allows(&self, interval: Duration) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= interval);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+impl Connection {
+    pub(super) fn open(kubeconfig: &Path) -> Result<Self> {
+        let cluster = Cluster::open(Some(kubeconfig))?;
+        Ok(Self {
+            kubeconfig: kubeconfig.to_owned(),
+            ca: cluster.ca().to_owned(),
+            transport: Mutex::new(cluster.transport()?),
+            is_connected: AtomicBool::new(false),
+            reloads: Throttle::default(),
+            warnings: Throttle::default(),
+            unserved: Mutex::default(),
+        })
+    }
+
+    /// The CA certificates that the kubeconfig had at start, PEM.
+    pub(super) fn ca(&self) -> &str {
+        &self.ca
+    }
+
+    /// Whether the latest request reached the API server and was authenticated.
+    pub(super) fn is_connected(&self) -> bool {
+        self.is_connected.load(Ordering::Relaxed)
+    }
+
+    fn warn(&self, problem: std::fmt::Arguments<'_>) {
+        if self.warnings.allows(WARNING_INTERVAL) {
+            tracing::warn!(%problem, "a request to the API server failed");
+        }
+    }
+
+    /// Picks up a renewed certificate or token. An expired certificate fails the handshake, an expired token the request.
+    fn reload(&self) {
+        if self.reloads.allows(RELOAD_INTERVAL) {
+            match Cluster::open(Some(&self.kubeconfig)).and_then(|cluster| cluster.transport()) {
+                Ok(transport) => *self.transport.lock() = transport,
+                Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again"),
+            }
+        }
+    }
+
+    fn empty_list(&self, path: &str) -> Response<ResponseBody> {
+        if self.unserved.lock().insert(path.to_owned()) {
+            tracing::info!(path, "the API server does not serve this resource; treating it as empty until it does");
+        }
+        Response::new(Full::new(Bytes::from_static(br#"{"items":[]}"#)).map_err(|never| match never {}).boxed_unsync())
+    }
+}
+
+#[async_trait]
+impl Transport for Connection {
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
+        let (is_read, uri) = (request.method() == Method::GET, request.uri().clone());
+        let transport = Arc::clone(&self.transport.lock());
+        let result = transport.send(request).await;
+        let status = result.as_ref().ok().map(Response::status);
+        let is_connected = status.is_some_and(|status| status != StatusCode::UNAUTHORIZED);
+        self.is_connected.store(is_connected, Ordering::Relaxed);
+        if !is_connected {
+            self.reload();
+        }
+        match (&result, status) {
+            (Err(error), _) => self.warn(format_args!("{error}")),
+            // Informers retry silently. Writes are also forbidden in normal operation, by quotas for example.
+            (_, Some(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) if is_read => {
+                self.warn(format_args!("GET {}: {status}", uri.path()));
+            }
+            // The watch that follows fails, so the informer lists again after its backoff.
+            (_, Some(StatusCode::NOT_FOUND)) if is_read && is_optional_list(&uri) => return Ok(self.empty_list(uri.path())),
+            _ => {}
+        }
+        result
+    }
+}
+
+/// Whether a GET lists a built-in resource in all namespaces, outside the core group, which every server has.
+fn is_optional_list(uri: &Uri) -> bool {
+    let is_watch = uri.query().unwrap_or_default().split('&').any(|parameter| parameter.starts_with("watch="));
+    let segments: Vec<&str> = uri.path().split('/').collect();
+    !is_watch && matches!(segments[..], ["", "apis", group, version, plural] if registry::find(group, version, plural).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lists_of_built_in_resources_outside_the_core_group_may_be_missing() {
+        for (uri, expected) in [
+            ("/apis/resource.k8s.io/v1/resourceslices?limit=500", true),
+            ("/apis/resource.k8s.io/v1/resourceslices?watch=true", false),
+            ("/apis/resource.k8s.io/v1/resourceslices/one", false),
+            ("/apis/example.com/v1/widgets", false),
+            ("/api/v1/nodes", false),
+        ] {
+            assert_eq!(is_optional_list(&Uri::from_static(uri)), expected, "{uri}");
+        }
+    }
+}

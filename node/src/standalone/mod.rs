@@ -1,0 +1,115 @@
+//! The scheduler or the controllers as a process of their own, connected to any API server through a kubeconfig.
+//!
+//! They compete for the same Leases as the ones inside a server, and as kube-scheduler and kube-controller-manager.
+
+mod access;
+mod connection;
+mod endpoints;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use futures::future::BoxFuture;
+use kontiki_api::resources::LEASES;
+use kontiki_client::Client;
+use prometheus_client::registry::Registry;
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+pub use self::endpoints::EndpointOptions;
+use self::{connection::Connection, endpoints::Endpoints};
+use crate::{
+    client,
+    files::read_text,
+    server::components::{self, ControllerOptions},
+};
+
+/// Mean wait between two attempts to reach the API server at start.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Configuration that the scheduler and the controllers have in common.
+pub struct Options {
+    /// The API server and the credentials. It is read again when they stop working.
+    pub kubeconfig: PathBuf,
+    /// Health checks and metrics; not served without it.
+    pub endpoints: Option<EndpointOptions>,
+}
+
+/// Runs the scheduler until `cancel`, and then releases its Lease.
+pub async fn run_scheduler(options: Options, cancel: CancellationToken) -> Result<()> {
+    let process = Process::open(&options.kubeconfig, "kube-scheduler")?;
+    let scheduler = kontiki_scheduler::Options::new(process.client.clone(), identity()?);
+    let work = kontiki_scheduler::run(scheduler, cancel.clone());
+    process.run(options.endpoints, components::registry(kontiki_scheduler::metrics::register), work, &cancel).await
+}
+
+/// Runs the controllers until `cancel`, and then releases their Lease. `root_ca` defaults to the kubeconfig's CA.
+pub async fn run_controllers(
+    options: Options,
+    controllers: ControllerOptions,
+    root_ca: Option<&Path>,
+    cancel: CancellationToken,
+) -> Result<()> {
+    let process = Process::open(&options.kubeconfig, "kube-controller-manager")?;
+    let root_ca = root_ca.map_or_else(|| Ok(process.connection.ca().to_owned()), read_text)?;
+    let controllers = controllers.prepare(root_ca)?.connect(process.client.clone(), identity()?);
+    let work = kontiki_controllers::run(controllers, cancel.clone());
+    process.run(options.endpoints, components::registry(kontiki_controllers::metrics::register), work, &cancel).await
+}
+
+fn identity() -> Result<String> {
+    Ok(components::identity(&nix::unistd::gethostname().context("read the host name")?.to_string_lossy()))
+}
+
+struct Process {
+    /// The component's name in Kubernetes, which is also that of its Lease.
+    name: &'static str,
+    connection: Arc<Connection>,
+    client: Client,
+}
+
+impl Process {
+    fn open(kubeconfig: &Path, name: &'static str) -> Result<Self> {
+        let connection = Arc::new(Connection::open(kubeconfig)?);
+        Ok(Self { name, client: Client::new(Arc::<Connection>::clone(&connection), &client::user_agent(name)), connection })
+    }
+
+    async fn run(
+        self,
+        endpoints: Option<EndpointOptions>,
+        metrics: Registry,
+        work: BoxFuture<'static, ()>,
+        cancel: &CancellationToken,
+    ) -> Result<()> {
+        let stop = cancel.child_token();
+        let _stop_on_return = stop.clone().drop_guard();
+        if let Some(options) = endpoints {
+            Endpoints::new(metrics, self.client.clone(), Arc::clone(&self.connection)).start(&options, stop).await?;
+        }
+        if cancel.run_until_cancelled(self.wait_for_api()).await.transpose()?.is_some() {
+            tracing::info!(lease = self.name, "connected to the API server; waiting for the Lease");
+            crate::systemd::ready();
+            work.await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the API server, and fails if it rejects the credentials: leader election would retry that forever.
+    async fn wait_for_api(&self) -> Result<()> {
+        loop {
+            let Err(error) = self.client.get::<Value>(LEASES, "kube-system", self.name).await else { return Ok(()) };
+            match error.status().map(|status| status.code) {
+                Some(404) => return Ok(()),
+                Some(401 | 403) => bail!("the user of --kubeconfig cannot read the Lease kube-system/{}: {error}", self.name),
+                Some(_) => tracing::warn!(%error, "waiting for the API server"),
+                // The connection logs these.
+                None => {}
+            }
+            tokio::time::sleep(CONNECT_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+        }
+    }
+}
