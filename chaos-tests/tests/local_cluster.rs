@@ -18,6 +18,8 @@ mod node_root;
 mod processes;
 #[path = "local_cluster/registries.rs"]
 mod registries;
+#[path = "local_cluster/vertical_autoscaler.rs"]
+mod vertical_autoscaler;
 #[path = "local_cluster/workloads.rs"]
 mod workloads;
 
@@ -35,6 +37,7 @@ const SUITES: [(&str, &[(&str, Test)]); 10] = [
     ("node_root", node_root::TESTS),
     ("processes", processes::TESTS),
     ("registries", registries::TESTS),
+    ("vertical_autoscaler", vertical_autoscaler::TESTS),
     ("workloads", workloads::TESTS),
 ];
 

@@ -38,17 +38,18 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 20] = [
+const ARROWS: [(&str, &[&str]); 21] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
     ("yaml", &[]),
     ("api", &["cel"]),
+    ("vpa", &["api"]),
     ("store", &["proto", "metrics", "judge"]),
     ("store/judge", &["proto"]),
-    ("apiserver", &["proto", "metrics", "cel", "yaml", "api", "store"]),
+    ("apiserver", &["proto", "metrics", "cel", "yaml", "api", "vpa", "store"]),
     ("client", &["proto", "api"]),
-    ("controllers", &["metrics", "api", "client"]),
+    ("controllers", &["metrics", "api", "vpa", "client"]),
     ("scheduler", &["metrics", "api", "client"]),
     ("proxy", &["metrics", "api", "client"]),
     ("kubelet", &["proto", "metrics", "api", "client", "shim"]),

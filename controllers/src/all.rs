@@ -4,7 +4,7 @@ use crate::{
     autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set, deployment,
     device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage_collector,
     job, namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota,
-    service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished, volume,
+    service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished, vertical_autoscaler, volume,
 };
 
 /// Every controller, in the order in which their event handlers are registered.
@@ -22,6 +22,7 @@ pub fn controllers() -> Vec<Controller> {
         Controller::new(disruption::start),
         Controller::new(disruption_target::start),
         Controller::new(autoscaler::start),
+        Controller::new(vertical_autoscaler::start),
         Controller::new(volume::attachment::start),
         Controller::new(volume::binder::start),
         Controller::new(volume::binder::start_volumes),

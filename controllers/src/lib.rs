@@ -56,6 +56,7 @@ pub mod stateful_set;
 pub mod taint_eviction;
 pub mod token_cleaner;
 pub mod ttl_after_finished;
+pub mod vertical_autoscaler;
 pub mod volume;
 
 use std::time::Duration;
@@ -79,6 +80,8 @@ pub struct Options {
     pub pod_networks: Vec<node_ipam::Network>,
     /// How long a token in a Secret that nobody has asked for may lie unused.
     pub legacy_token_clean_up_period: Duration,
+    /// Settings of the Vertical Pod Autoscaler; `None` disables it.
+    pub vertical_autoscaler: Option<vertical_autoscaler::Settings>,
     /// How long a node may be silent before it counts as not ready.
     pub node_monitor_grace_period: Duration,
     /// How fast pods are driven away from nodes that are not ready.

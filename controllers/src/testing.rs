@@ -159,6 +159,7 @@ fn options(api: Arc<Api>) -> Options {
         signer: None,
         pod_networks: Vec::new(),
         legacy_token_clean_up_period: Duration::ZERO,
+        vertical_autoscaler: None,
         node_monitor_grace_period: Duration::ZERO,
         eviction_rates: Rates::default(),
     }

@@ -34,12 +34,14 @@ mod runtime_class;
 mod service_account;
 mod storage;
 mod tolerations;
+mod vertical_autoscaler;
 
 pub use chain::{Chain, Operation, Plugin, Request};
 pub use configuration::{Configuration, ConfigurationError};
 pub use context::{Context, NamespaceCreator};
 pub use pod_security::register;
 pub use tolerations::Tolerated;
+pub use vertical_autoscaler::VERTICAL_AUTOSCALER;
 
 use crate::{
     policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy},
@@ -84,6 +86,8 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(parameters::ParameterGrants),
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),
+        // A container that a policy or webhook adds is sized in the second round, after LimitRanger has defaulted it.
+        Box::new(vertical_autoscaler::VerticalPodAutoscaler),
         Box::new(MutatingAdmissionPolicy::default()),
         Box::new(MutatingAdmissionWebhook::new(configuration.mutating_webhooks.clone())),
         // After all who may change an object: none of them has a say in who has asked.

@@ -7,12 +7,16 @@ mod endpoints;
 mod identity;
 mod restore;
 mod roles;
+mod vertical_autoscaler;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture};
-use http::{Method, Request, header::USER_AGENT};
+use http::{
+    Method, Request,
+    header::{CONTENT_TYPE, USER_AGENT},
+};
 use http_body_util::BodyExt;
 use kontiki_api::resources::{
     CLUSTER_ROLE_BINDINGS, CONFIG_MAPS, FLOW_SCHEMAS, NAMESPACES, PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey,
@@ -45,15 +49,12 @@ pub fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) ->
 
 async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
-    for step in steps(options) {
-        let made = futures::stream::iter(step).for_each_concurrent(AT_ONCE, |(key, object)| {
-            let (handle, cancel) = (&handle, &cancel);
-            async move { ensure_until_done(handle, &key, &object, cancel).await }
-        });
-        made.await;
-        if cancel.is_cancelled() {
-            return;
-        }
+    let [namespaces, objects] = steps(options);
+    // Once the namespaces exist the store has a leader, so the deadline of the autoscaler's CRDs excludes an election.
+    ensure_all(&handle, namespaces, &cancel).await;
+    tokio::join!(ensure_all(&handle, objects, &cancel), vertical_autoscaler::start(&handle, &cancel));
+    if cancel.is_cancelled() {
+        return;
     }
     handle.set_bootstrapped();
     let node_ports = repair::Metrics::default();
@@ -78,6 +79,12 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     );
 }
 
+async fn ensure_all(handle: &Handle, objects: Vec<(ResourceKey, Value)>, cancel: &CancellationToken) {
+    let made = futures::stream::iter(objects)
+        .for_each_concurrent(AT_ONCE, |(key, object)| async move { ensure_until_done(handle, &key, &object, cancel).await });
+    made.await;
+}
+
 async fn ensure_until_done(handle: &Handle, key: &ResourceKey, object: &Value, cancel: &CancellationToken) {
     loop {
         tokio::select! {
@@ -93,7 +100,10 @@ async fn ensure_until_done(handle: &Handle, key: &ResourceKey, object: &Value, c
 
 /// Asks as the API server itself; status and body of the answer.
 async fn ask(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result<(u16, Value), String> {
-    let request = Request::builder().method(method).uri(path).header(USER_AGENT, "kube-apiserver");
+    let mut request = Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
+    if method == Method::PATCH {
+        request = request.header(CONTENT_TYPE, "application/merge-patch+json");
+    }
     let request = request.body(body).map_err(|error| error.to_string())?;
     let response = handle.call(UserInfo::apiserver(), request).await;
     let status = response.status().as_u16();

@@ -32,9 +32,13 @@ const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 /// Every role and binding, roles first.
 pub fn all() -> Vec<(ResourceKey, Value)> {
+    parse(TABLE.lines().chain(OWN.lines()))
+}
+
+/// The roles and bindings of a table, roles first.
+pub fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<(ResourceKey, Value)> {
     let mut objects: Vec<(ResourceKey, Value)> = Vec::new();
-    let lines = TABLE.lines().chain(OWN.lines()).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    for line in lines {
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(role) = line.strip_prefix("role ") {
             objects.push(parse_role(role));
         } else if let Some(binding) = line.strip_prefix("bind ") {

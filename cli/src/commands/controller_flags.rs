@@ -6,6 +6,8 @@ use anyhow::Result;
 use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
 use kontiki_node::{files::Pair, server::ControllerOptions};
 
+use super::vpa_flags::VpaFlags;
+
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct ControllerFlags {
@@ -37,12 +39,13 @@ pub struct ControllerFlags {
 
 impl ControllerFlags {
     /// Validates the flags against the cluster's pod CIDRs.
-    pub fn options(&self, cluster_cidr: &str, signing_ca: Option<Pair>) -> Result<ControllerOptions> {
+    pub fn options(&self, cluster_cidr: &str, signing_ca: Option<Pair>, vpa: &VpaFlags) -> Result<ControllerOptions> {
         let masks = node_ipam::Masks { v4: self.node_cidr_mask_size, v6: self.node_cidr_mask_size_ipv6 };
         Ok(ControllerOptions {
             signing_ca,
             pod_networks: node_ipam::networks(cluster_cidr, masks).map_err(anyhow::Error::msg)?,
             legacy_token_clean_up_period: Duration::from_secs(self.legacy_service_account_token_clean_up_period_hours * 3600),
+            vertical_autoscaler: vpa.settings()?,
             node_monitor_grace_period: Duration::from_secs(self.node_monitor_grace_period_seconds),
             eviction_rates: Rates {
                 node_eviction_rate: self.node_eviction_rate,

@@ -20,6 +20,7 @@ pub mod status;
 pub mod store;
 pub mod supervise;
 pub mod up;
+mod vpa_flags;
 
 use anyhow::{Context, Result};
 use kontiki_store::scheduling;

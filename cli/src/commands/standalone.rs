@@ -8,7 +8,7 @@ use kontiki_node::{
     standalone::{self, EndpointOptions},
 };
 
-use super::controller_flags::ControllerFlags;
+use super::{controller_flags::ControllerFlags, vpa_flags::VpaFlags};
 use crate::config_file::ConfigFlag;
 
 #[derive(clap::Args)]
@@ -76,6 +76,8 @@ pub struct ControllersArguments {
     cluster_cidr: String,
     #[command(flatten)]
     controllers: ControllerFlags,
+    #[command(flatten, next_help_heading = "Vertical Pod Autoscaler")]
+    vpa: VpaFlags,
 }
 
 /// Runs the scheduler until SIGTERM or SIGINT.
@@ -90,7 +92,7 @@ pub fn run_controllers(arguments: &ControllersArguments) -> Result<()> {
     super::start_logging();
     let options = arguments.common.options(arguments.secure_port)?;
     let signing_ca = arguments.cluster_signing_cert_file.clone().zip(arguments.cluster_signing_key_file.clone());
-    let controllers = arguments.controllers.options(&arguments.cluster_cidr, signing_ca)?;
+    let controllers = arguments.controllers.options(&arguments.cluster_cidr, signing_ca, &arguments.vpa)?;
     let root_ca = arguments.root_ca_file.as_deref();
     super::runtime()?.block_on(async { standalone::run_controllers(options, controllers, root_ca, super::until_signal()?).await })
 }

@@ -6,7 +6,7 @@ use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use kontiki_apiserver::{component::Component, service::Handle};
 use kontiki_client::Client;
-use kontiki_controllers::{certificates::Signer, node_ipam::Network, node_lifecycle::Rates};
+use kontiki_controllers::{certificates::Signer, node_ipam::Network, node_lifecycle::Rates, vertical_autoscaler};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +28,8 @@ pub struct ControllerOptions {
     pub pod_networks: Vec<Network>,
     /// How long an auto-generated legacy ServiceAccount token may stay unused.
     pub legacy_token_clean_up_period: Duration,
+    /// Settings of the Vertical Pod Autoscaler; `None` disables its controllers.
+    pub vertical_autoscaler: Option<vertical_autoscaler::Settings>,
     /// How long a node may miss heartbeats before it is marked not ready.
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
@@ -61,6 +63,7 @@ impl Controllers {
             signer: self.signer,
             pod_networks: self.options.pod_networks,
             legacy_token_clean_up_period: self.options.legacy_token_clean_up_period,
+            vertical_autoscaler: self.options.vertical_autoscaler,
             node_monitor_grace_period: self.options.node_monitor_grace_period,
             eviction_rates: self.options.eviction_rates,
         }

@@ -11,7 +11,7 @@ use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFE
 use super::backup_flags::BackupFlags;
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
-    commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags},
+    commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags, vpa_flags::VpaFlags},
     config_file::ConfigFlag,
 };
 
@@ -151,6 +151,8 @@ pub struct Arguments {
         env = "KONTIKI_ENABLE_BOOTSTRAP_TOKEN_AUTH"
     )]
     pub(super) enable_bootstrap_token_auth: bool,
+    #[command(flatten, next_help_heading = "Vertical Pod Autoscaler")]
+    pub(super) vpa: VpaFlags,
     #[command(flatten, next_help_heading = "Backups")]
     pub(super) backups: BackupFlags,
     #[command(flatten, next_help_heading = "The server's node")]

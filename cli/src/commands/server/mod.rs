@@ -21,6 +21,7 @@ use self::{backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
 use super::{
     controller_flags::ControllerFlags,
     node_flags::{NodeFlags, until_sigpwr},
+    vpa_flags::VpaControllerFlags,
 };
 use crate::config_file::FlagValues;
 
@@ -68,6 +69,7 @@ fn check_controller_flags(arguments: &Arguments, flags: &FlagValues) -> Result<(
         return Ok(());
     }
     ensure!(arguments.explicit.cluster_signing_cert_file.is_none(), "--cluster-signing-cert-file {REASON}");
+    flags.refuse::<VpaControllerFlags>(REASON)?;
     flags.refuse::<ControllerFlags>(REASON)
 }
 

@@ -48,7 +48,7 @@ pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
 pub fn validate(arguments: &Arguments) -> Result<()> {
     let initial = cluster_settings(arguments);
     ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4])).map_err(anyhow::Error::msg)?;
-    arguments.controllers.options(&initial.cluster_cidr, None)?;
+    arguments.controllers.options(&initial.cluster_cidr, None, &arguments.vpa)?;
     settings(arguments, &issuer(&initial), BTreeMap::new())?;
     user_headers(arguments)?;
     audit(arguments).map(drop)
@@ -77,7 +77,7 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
         settings: settings(arguments, &issuer, flags)?,
         issuer,
     };
-    let controllers = || arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca);
+    let controllers = || arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca, &arguments.vpa);
     let controllers = (!arguments.disable_controllers).then(controllers).transpose()?;
     Ok(server::Options {
         store,
@@ -125,6 +125,7 @@ fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>
     };
     arguments.webhooks.apply_tokens(&mut settings).map_err(anyhow::Error::msg)?;
     arguments.admission.clone().apply(&mut settings).map_err(joined)?;
+    arguments.vpa.apply(&mut settings)?;
     arguments.general.clone().apply(&mut settings).map_err(joined)?;
     Ok(settings)
 }

@@ -1,0 +1,100 @@
+//! Installs the CRDs and the roles of the Vertical Pod Autoscaler, if its admission plugin is enabled.
+//!
+//! Invariant: a CRD is only ever created, so one that an administrator installed or changed stays as it is.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use http::Method;
+use kontiki_api::{
+    registry,
+    resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey},
+};
+use kontiki_vpa::{AUTOSCALERS, CHECKPOINTS};
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::{RETRY, ask, ensure_until_done, exists, roles};
+use crate::{admission::VERTICAL_AUTOSCALER, service::Handle};
+
+/// How long readiness waits for the installation, which an unavailable admission webhook can block.
+const READINESS_DEADLINE: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+const CRDS: [(ResourceKey, &str); 2] =
+    [(AUTOSCALERS, include_str!("autoscalers.yaml")), (CHECKPOINTS, include_str!("checkpoints.yaml"))];
+
+const ROLES: &str = "\
+role kontiki:vpa-reader part-of:admin part-of:edit part-of:view
+  autoscaling.k8s.io | verticalpodautoscalers verticalpodautoscalers/status verticalpodautoscalercheckpoints | get list watch
+role kontiki:vpa-editor part-of:admin part-of:edit
+  autoscaling.k8s.io | verticalpodautoscalers | create delete deletecollection patch update
+";
+
+/// Starts the installation, and recreates deleted CRDs until `cancel`. Returns when the CRDs are served, or after a deadline.
+pub async fn start(handle: &Handle, cancel: &CancellationToken) {
+    let settings = &handle.server().options.settings;
+    let is_listed = |plugins: &[String]| plugins.iter().any(|name| name == VERTICAL_AUTOSCALER);
+    if !is_listed(&settings.plugins_on) || is_listed(&settings.plugins_off) {
+        return;
+    }
+    let caches = &handle.server().storage.caches;
+    let mut changes = caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(maintain_crds(handle.clone())));
+    let (owned_handle, owned_cancel) = (handle.clone(), cancel.clone());
+    tokio::spawn(async move {
+        let roles = roles::parse(ROLES.lines());
+        join_all(roles.iter().map(|(key, role)| ensure_until_done(&owned_handle, key, role, &owned_cancel))).await;
+    });
+    let served = async {
+        while CRDS.iter().any(|(key, _)| caches.custom.table().stored(&crd_name(key)).is_none()) {
+            changes.changed().await;
+        }
+    };
+    if matches!(cancel.run_until_cancelled(tokio::time::timeout(READINESS_DEADLINE, served)).await, Some(Err(_))) {
+        tracing::warn!("the CRDs of the Vertical Pod Autoscaler are not served yet; retrying in the background");
+    }
+}
+
+fn crd_name(key: &ResourceKey) -> String {
+    format!("{}.{}", key.plural, key.group)
+}
+
+async fn maintain_crds(handle: Handle) {
+    let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
+    let storage = &handle.server().storage;
+    let (mut changes, mut backoff) = (storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]), RETRY);
+    loop {
+        let missing = CRDS.iter().filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
+        let creations: Vec<_> = missing.map(|(_, manifest)| create(&handle, manifest)).collect();
+        if let Some(message) = join_all(creations).await.into_iter().find_map(Result::err) {
+            if backoff == RETRY_MAX {
+                tracing::warn!(message, "cannot create a CRD of the Vertical Pod Autoscaler");
+            }
+            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.5))).await;
+            backoff = (backoff * 2).min(RETRY_MAX);
+        } else {
+            backoff = RETRY;
+            changes.changed().await;
+        }
+    }
+}
+
+/// Creates a CRD and releases the ownership of its spec, so that a server-side apply of upstream's CRD meets no conflict.
+async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
+    let crd = kontiki_yaml::decode(manifest.as_bytes())?.value;
+    let name = crd["metadata"]["name"].as_str().unwrap_or_default();
+    let path = CUSTOM_RESOURCE_DEFINITIONS.path("", name);
+    let created = ask(handle, Method::POST, &CUSTOM_RESOURCE_DEFINITIONS.path("", ""), Bytes::from(crd.to_string())).await?;
+    if created.0 != 201 {
+        return exists(created);
+    }
+    // With no entry at all, the first apply would attribute every field to the manager `before-first-apply`.
+    let owner = json!({
+        "manager": "kontiki", "operation": "Update", "apiVersion": crd["apiVersion"], "fieldsType": "FieldsV1",
+        "fieldsV1": { "f:metadata": { "f:annotations": { ".": {} } } },
+    });
+    let patch = json!({ "metadata": { "managedFields": [owner] } });
+    exists(ask(handle, Method::PATCH, &path, Bytes::from(patch.to_string())).await?)
+}

@@ -1,0 +1,180 @@
+//! The usage history of an autoscaler's containers, as a pure function of samples, OOM kills and time.
+//!
+//! Every CPU sample counts. For memory, each container of each pod contributes its peak in each aggregation interval.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    time::Duration,
+};
+
+use jiff::Timestamp;
+use kontiki_vpa::{amounts::Resource, api::Spec};
+
+use super::{Settings, histogram::Histogram};
+
+/// Upstream's weight of a CPU sample, which checkpoints preserve. A memory peak weighs 1.
+const CPU_WEIGHT: f64 = 0.1;
+
+/// Usage by container name.
+pub type History = BTreeMap<String, Usage>;
+
+/// What one round of the recommender observes of one container of one pod.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    /// The pod's UID.
+    pub pod: String,
+    /// The container's name.
+    pub container: String,
+    /// In bytes; 0 without a request.
+    pub memory_request: i64,
+    /// The time of the last OOM kill in the pod's status.
+    pub oom_kill: Option<Timestamp>,
+    /// The latest usage; it may repeat that of the previous round.
+    pub sample: Option<Sample>,
+}
+
+/// The usage of a container at one time.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// The end of the measurement.
+    pub at: Timestamp,
+    /// In millicores.
+    pub cpu: i64,
+    /// The working set, in bytes.
+    pub memory: i64,
+}
+
+/// The history of all containers of one name.
+#[derive(Clone, Debug, Default)]
+pub struct Usage {
+    /// All CPU samples.
+    pub cpu: Histogram,
+    /// The memory peaks of completed intervals.
+    pub memory: Histogram,
+    /// The times of the first and the last sample.
+    pub span: Option<(Timestamp, Timestamp)>,
+    /// The number of CPU samples.
+    pub samples: i64,
+    /// When a pod last had the container.
+    pub last_seen: Timestamp,
+    /// The time of the checkpoint that this was restored from. It includes all earlier samples and OOM kills.
+    pub restored: Timestamp,
+    /// By pod UID.
+    pub instances: HashMap<String, Instance>,
+}
+
+/// One container of one pod.
+#[derive(Clone, Debug, Default)]
+pub struct Instance {
+    last_sample: Timestamp,
+    last_oom_kill: Timestamp,
+    /// The memory request in the previous round.
+    memory_request: Option<i64>,
+    peak: Option<Peak>,
+}
+
+/// The memory peak of the current aggregation interval.
+#[derive(Clone, Copy, Debug)]
+struct Peak {
+    interval_end: Timestamp,
+    used: i64,
+    /// The need that OOM kills imply. It is separate from `used`, so that repeated kills at one size do not compound.
+    needed: i64,
+}
+
+/// The width of the first histogram bucket, in millicores or bytes.
+pub fn bucket_unit(resource: Resource) -> f64 {
+    match resource {
+        Resource::Cpu => 10.0,
+        Resource::Memory => 1e7,
+    }
+}
+
+/// Adds one round of observations. Returns the names of the containers whose history has expired and is removed.
+pub fn record(
+    history: &mut History,
+    observations: &[Observation],
+    spec: &Spec,
+    settings: &Settings,
+    now: Timestamp,
+) -> Vec<String> {
+    for observation in observations {
+        let usage = history.entry(observation.container.clone()).or_default();
+        usage.observe(observation, &settings.with(spec.policy(&observation.container)), now);
+    }
+    let present: HashSet<(&str, &str)> = observations.iter().map(|one| (one.container.as_str(), one.pod.as_str())).collect();
+    let mut expired = Vec::new();
+    history.retain(|name, usage| {
+        let settings = settings.with(spec.policy(name));
+        for (_, gone) in usage.instances.extract_if(|pod, _| !present.contains(&(name.as_str(), pod.as_str()))) {
+            gone.peak.into_iter().for_each(|peak| peak.add_to(&mut usage.memory, &settings));
+        }
+        let retention = settings.memory_aggregation_interval.saturating_mul(settings.memory_aggregation_interval_count);
+        let is_kept = now <= later(usage.last_seen, retention);
+        if !is_kept {
+            expired.push(name.clone());
+        }
+        is_kept
+    });
+    expired
+}
+
+fn later(time: Timestamp, by: Duration) -> Timestamp {
+    time.checked_add(by).unwrap_or(Timestamp::MAX)
+}
+
+impl Usage {
+    fn observe(&mut self, observation: &Observation, settings: &Settings, now: Timestamp) {
+        self.last_seen = now;
+        let instance = self.instances.entry(observation.pod.clone()).or_default();
+        if let Some(sample) = observation.sample.filter(|sample| sample.at > instance.last_sample.max(self.restored)) {
+            instance.last_sample = sample.at;
+            // A node's clock can be ahead, and a sample from the future would outweigh all others.
+            let at = sample.at.min(now);
+            self.cpu.add(sample.cpu as f64 / bucket_unit(Resource::Cpu), CPU_WEIGHT, at, settings.cpu.half_life);
+            self.span = Some(self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
+            self.samples = self.samples.saturating_add(1);
+            let peak = instance.peak_at(at, &mut self.memory, settings);
+            peak.used = peak.used.max(sample.memory);
+        }
+        // If the container has grown since the previous round, the kill may have happened at the smaller size.
+        let previous_request = instance.memory_request.replace(observation.memory_request);
+        let request = observation.memory_request.min(previous_request.unwrap_or(i64::MAX));
+        let is_new = |at: &Timestamp| *at > instance.last_oom_kill.max(self.restored);
+        if let Some(at) = observation.oom_kill.filter(is_new).filter(|at| later(*at, settings.memory_aggregation_interval) > now)
+        {
+            instance.last_oom_kill = at;
+            let peak = instance.peak_at(at.min(now), &mut self.memory, settings);
+            let used = request.max(peak.used);
+            let bumped = (used as f64 * settings.oom_bump_up_ratio) as i64;
+            peak.needed = peak.needed.max(bumped).max(used.saturating_add(settings.oom_min_bump_up_bytes));
+        }
+    }
+
+    /// The histogram of a resource. That of memory includes the peaks of the current intervals.
+    pub fn histogram(&self, resource: Resource, settings: &Settings) -> Histogram {
+        if resource == Resource::Cpu {
+            return self.cpu.clone();
+        }
+        let mut memory = self.memory.clone();
+        self.instances.values().filter_map(|instance| instance.peak).for_each(|peak| peak.add_to(&mut memory, settings));
+        memory
+    }
+}
+
+impl Instance {
+    /// The peak of the interval that includes `at`. The peak of a completed interval moves to `completed`.
+    fn peak_at(&mut self, at: Timestamp, completed: &mut Histogram, settings: &Settings) -> &mut Peak {
+        if let Some(peak) = self.peak.take_if(|peak| at >= peak.interval_end) {
+            peak.add_to(completed, settings);
+        }
+        self.peak.get_or_insert(Peak { interval_end: later(at, settings.memory_aggregation_interval), used: 0, needed: 0 })
+    }
+}
+
+impl Peak {
+    fn add_to(self, histogram: &mut Histogram, settings: &Settings) {
+        let value = self.used.max(self.needed) as f64 / bucket_unit(Resource::Memory);
+        histogram.add(value, 1.0, self.interval_end, settings.memory.half_life);
+    }
+}

@@ -1,0 +1,282 @@
+//! Decides which running pods the updater resizes or evicts, and in which order. No I/O.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kontiki_vpa::{
+    amounts::Resource,
+    api::{Autoscaler, ChangeRequirement, EvictionRequirement, UpdateMode},
+    sizing::{self, PodSpec, Requirements, Size},
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Settings;
+use crate::model::{Condition, Meta};
+
+/// How long a resize may wait for capacity on its node before the pod is evicted.
+const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long the kubelet may take to apply a resize before the pod is evicted.
+const IN_PROGRESS_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// The fields of a pod that the updater reads. The shared informer omits limits, to save memory for all other pods.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Pod {
+    /// Identity and controller.
+    pub metadata: Meta,
+    /// The current resources.
+    pub spec: PodSpec,
+    status: Status,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    phase: String,
+    start_time: Option<Timestamp>,
+    conditions: Vec<Condition>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerStatus {
+    name: String,
+    resources: Requirements,
+    state: State,
+    last_state: State,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct State {
+    terminated: Option<Exit>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Exit {
+    reason: String,
+    started_at: Option<Timestamp>,
+    finished_at: Option<Timestamp>,
+}
+
+/// How a pod gets its new resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// In place, without disruption.
+    Resize,
+    /// In place, but the resize policy of a container restarts it.
+    ResizeWithRestart,
+    /// Through the admission of its replacement.
+    Evict,
+}
+
+/// A pod that is due for an update.
+#[derive(Debug)]
+pub struct Update<'a> {
+    /// The pod as it is.
+    pub pod: &'a Pod,
+    /// Its new resources.
+    pub sizes: Vec<Size>,
+    /// How to apply them.
+    pub method: Method,
+}
+
+/// The updates that are due: first those that grow a pod, and the largest changes first.
+pub fn updates<'a>(
+    autoscaler: &Autoscaler,
+    pods: &'a [Pod],
+    limit_ranges: &[Value],
+    settings: &Settings,
+    now: Timestamp,
+) -> Vec<Update<'a>> {
+    let policy = &autoscaler.spec.update_policy;
+    let oom_threshold = policy.evict_after_oom_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let oom_threshold = oom_threshold.unwrap_or(settings.evict_after_oom_threshold);
+    let update = |pod: &'a Pod| {
+        let sizes = sizing::sizes(autoscaler, &pod.spec, limit_ranges);
+        let changes = || sizes.iter().filter(|size| size.is_change());
+        let is_old = pod.status.start_time.is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
+        let is_due = changes().any(|size| {
+            let is_outside_bounds = size.current.is_none_or(|current| !size.bounds.contains(&current));
+            let lacks_memory = size.resource == Resource::Memory && grows(size) && pod.had_early_oom_kill(size, oom_threshold);
+            is_outside_bounds || lacks_memory || is_old && relative_change(&sizes) >= settings.pod_update_threshold
+        });
+        let method =
+            match policy.update_mode {
+                UpdateMode::Recreate if is_due => Method::Evict,
+                UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
+                    if sizes.iter().any(|size| pod.restarts_for(size)) { Method::ResizeWithRestart } else { Method::Resize }
+                }
+                UpdateMode::InPlaceOrRecreate if !sizes.is_empty() && pod.has_failed_resize(now) => Method::Evict,
+                _ => return None,
+            };
+        pod.meets(&policy.eviction_requirements, &sizes).then_some(Update { pod, sizes, method })
+    };
+    let mut updates: Vec<_> = pods.iter().filter_map(update).collect();
+    updates.sort_by(|one, other| {
+        let by_growth = other.grows().cmp(&one.grows());
+        by_growth.then_with(|| relative_change(&other.sizes).total_cmp(&relative_change(&one.sizes)))
+    });
+    updates
+}
+
+impl Update<'_> {
+    /// Whether any request increases.
+    pub fn grows(&self) -> bool {
+        self.sizes.iter().any(grows)
+    }
+}
+
+fn grows(size: &Size) -> bool {
+    size.request > size.current.unwrap_or(0)
+}
+
+/// The relative change of the pod's total request, summed over the resources.
+fn relative_change(sizes: &[Size]) -> f64 {
+    let of_resource = |resource: Resource| {
+        let own = sizes.iter().filter(|size| size.resource == resource);
+        let (current, new) =
+            own.fold((0.0, 0.0), |(current, new), size| (current + size.current.unwrap_or(0) as f64, new + size.request as f64));
+        f64::abs(new - current) / f64::max(current, 1.0)
+    };
+    Resource::ALL.into_iter().map(of_resource).sum()
+}
+
+fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
+    to.duration_since(from).try_into().unwrap_or_default()
+}
+
+impl Pod {
+    /// Whether the pod counts as a replica.
+    pub fn is_active(&self) -> bool {
+        !self.metadata.is_deleted() && !matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
+
+    /// Whether its containers have started.
+    pub fn is_running(&self) -> bool {
+        self.status.phase == "Running"
+    }
+
+    /// Whether it serves requests.
+    pub fn is_ready(&self) -> bool {
+        Condition::is_true(&self.status.conditions, "Ready")
+    }
+
+    fn status_of(&self, size: &Size) -> Option<&ContainerStatus> {
+        let name = &self.spec.containers[size.container].name;
+        self.status.container_statuses.iter().find(|status| status.name == *name)
+    }
+
+    fn had_early_oom_kill(&self, size: &Size, threshold: Duration) -> bool {
+        let states = self.status_of(size).into_iter().flat_map(|status| [&status.state, &status.last_state]);
+        let kills = states.filter_map(|state| state.terminated.as_ref()).filter(|exit| exit.reason == "OOMKilled");
+        kills.filter_map(|exit| exit.started_at.zip(exit.finished_at)).any(|(start, end)| elapsed(start, end) < threshold)
+    }
+
+    fn restarts_for(&self, size: &Size) -> bool {
+        let mut policies = self.spec.containers[size.container].resize_policy.iter();
+        size.current != Some(size.request)
+            && policies
+                .any(|policy| policy["resourceName"] == size.resource.name() && policy["restartPolicy"] == "RestartContainer")
+    }
+
+    fn has_failed_resize(&self, now: Timestamp) -> bool {
+        self.status.conditions.iter().filter(|condition| condition.status == "True").any(|condition| {
+            let age = condition.last_transition_time.map_or(Duration::ZERO, |since| elapsed(since, now));
+            match (condition.r#type.as_str(), condition.reason.as_str()) {
+                ("PodResizePending", "Infeasible") | ("PodResizeInProgress", "Error") => true,
+                ("PodResizePending", _) => age > DEFERRED_TIMEOUT,
+                ("PodResizeInProgress", _) => age > IN_PROGRESS_TIMEOUT,
+                _ => false,
+            }
+        })
+    }
+
+    /// Whether one container meets all requirements. After a failed resize, only the status has the requests in force.
+    fn meets(&self, requirements: &[EvictionRequirement], sizes: &[Size]) -> bool {
+        let holds = |requirement: &EvictionRequirement, size: &Size| {
+            let actual = self.status_of(size).and_then(|status| status.resources.requests[size.resource]).or(size.current);
+            let has_direction = match requirement.change_requirement {
+                ChangeRequirement::TargetHigherThanRequests => size.request > actual.unwrap_or(0),
+                ChangeRequirement::TargetLowerThanRequests => actual.is_none_or(|actual| size.request < actual),
+            };
+            has_direction && requirement.resources.iter().any(|name| name == size.resource.name())
+        };
+        (0..self.spec.containers.len()).any(|container| {
+            requirements
+                .iter()
+                .all(|requirement| sizes.iter().any(|size| size.container == container && holds(requirement, size)))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: &str = "2027-01-02T00:00:00Z";
+
+    /// The update of a pod that requests `memory` when 200Mi is recommended, within bounds of 100Mi and 400Mi.
+    fn method(update_policy: &Value, memory: &str, restart: &str, status: &Value) -> Option<Method> {
+        let [lower, target, upper] = ["100Mi", "200Mi", "400Mi"].map(|memory| json!({"memory": memory}));
+        let recommendation = json!({"containerName": "a", "lowerBound": lower, "target": target, "upperBound": upper});
+        let recommended = json!({"recommendation": {"containerRecommendations": [recommendation]}});
+        let autoscaler = serde_json::from_value(json!({"spec": {"updatePolicy": update_policy}, "status": recommended})).unwrap();
+        let policy = json!([{"resourceName": "memory", "restartPolicy": restart}]);
+        let container = json!({"name": "a", "resources": {"requests": {"memory": memory}}, "resizePolicy": policy});
+        let pods = [serde_json::from_value(json!({"spec": {"containers": [container]}, "status": status})).unwrap()];
+        updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap()).first().map(|update| update.method)
+    }
+
+    #[test]
+    fn a_pod_is_updated_outside_the_bounds_when_old_or_after_an_early_oom_kill() {
+        let (new, old) = (json!({"startTime": NOW}), json!({"startTime": "2027-01-01T00:00:00Z"}));
+        let killed = |start: &str| {
+            let exit = json!({"reason": "OOMKilled", "startedAt": start, "finishedAt": NOW});
+            json!({"containerStatuses": [{"name": "a", "lastState": {"terminated": exit}}]})
+        };
+        let (early, late) = (killed("2027-01-01T23:55:00Z"), killed("2027-01-01T23:00:00Z"));
+        for (memory, status, is_due) in [
+            ("50Mi", &new, true),
+            ("500Mi", &new, true),
+            ("150Mi", &new, false),
+            ("150Mi", &old, true),
+            ("190Mi", &old, false),
+            ("190Mi", &early, true),
+            ("190Mi", &late, false),
+            ("210Mi", &early, false),
+        ] {
+            assert_eq!(method(&json!({}), memory, "", status), is_due.then_some(Method::Evict), "{memory} {status}");
+        }
+    }
+
+    #[test]
+    fn the_mode_and_the_requirements_select_the_method() {
+        let mode = |mode: &str| json!({"updateMode": mode});
+        let pending = |reason: &str, since: &str| {
+            let condition = json!({"type": "PodResizePending", "status": "True", "reason": reason, "lastTransitionTime": since});
+            json!({"conditions": [condition]})
+        };
+        let only_up =
+            json!({"evictionRequirements": [{"resources": ["memory"], "changeRequirement": "TargetHigherThanRequests"}]});
+        for (policy, memory, restart, status, expected) in [
+            (mode("Off"), "50Mi", "", json!({}), None),
+            (mode("Initial"), "50Mi", "", json!({}), None),
+            (mode("InPlaceOrRecreate"), "50Mi", "NotRequired", json!({}), Some(Method::Resize)),
+            (mode("InPlaceOrRecreate"), "50Mi", "RestartContainer", json!({}), Some(Method::ResizeWithRestart)),
+            (mode("InPlaceOrRecreate"), "200Mi", "", pending("Infeasible", NOW), Some(Method::Evict)),
+            (mode("InPlaceOrRecreate"), "200Mi", "", pending("Deferred", NOW), None),
+            (mode("InPlaceOrRecreate"), "200Mi", "", pending("Deferred", "2027-01-01T23:50:00Z"), Some(Method::Evict)),
+            (mode("InPlace"), "200Mi", "", pending("Infeasible", NOW), None),
+            (only_up.clone(), "50Mi", "", json!({}), Some(Method::Evict)),
+            (only_up, "500Mi", "", json!({}), None),
+        ] {
+            assert_eq!(method(&policy, memory, restart, &status), expected, "{policy} {memory} {status}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Suspends the built-in autoscaler while a Deployment runs one of upstream's components.
+//!
+//! The controllers read the state from here. The admission plugin reads it from a ConfigMap, which this module maintains.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use kontiki_api::resources::CONFIG_MAPS;
+use kontiki_client::{DeleteOptions, reflector::ObjectKey};
+use kontiki_vpa::STANDBY_CONFIG_MAP;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{Context, Controller};
+use crate::{
+    model::Workload,
+    run::{Queue, Reconciled, gone},
+};
+
+const RECOMMENDER: &str = "vpa-recommender";
+const IMAGES: [&str; 3] = [RECOMMENDER, "vpa-updater", "vpa-admission-controller"];
+
+/// The Deployments that run upstream's components.
+#[derive(Default)]
+pub struct Standby(Mutex<BTreeSet<ObjectKey>>);
+
+impl Standby {
+    /// Tracks the Deployments, and enqueues a sync of the ConfigMap at the start and after each change.
+    pub fn watch(context: &Context, queue: &Queue) -> Arc<Self> {
+        let standby = Arc::new(Self::default());
+        queue.add(ObjectKey::default());
+        let (state, queue) = (Arc::clone(&standby), Arc::clone(queue));
+        context.deployments.on_change(move |change| {
+            let is_component = change.new.as_deref().is_some_and(is_upstream_component);
+            let mut deployments = state.0.lock();
+            let is_changed = if is_component { deployments.insert(change.key.clone()) } else { deployments.remove(&change.key) };
+            if is_changed {
+                queue.add(ObjectKey::default());
+            }
+        });
+        standby
+    }
+
+    /// Why the built-in autoscaler is suspended, if it is.
+    pub fn reason(&self) -> Option<String> {
+        let deployment = self.0.lock().first()?.to_string();
+        Some(format!("The built-in Vertical Pod Autoscaler is suspended, because Deployment {deployment} runs upstream's"))
+    }
+}
+
+/// A recommender with a name of its own does not count: it serves only the autoscalers that select it.
+fn is_upstream_component(deployment: &Workload) -> bool {
+    let mut containers = deployment.spec.template["spec"]["containers"].as_array().into_iter().flatten();
+    let is_component = |container: &Value| {
+        let repository = container["image"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default();
+        let image = IMAGES.into_iter().find(|image| repository.starts_with(image));
+        image.is_some_and(|image| image != RECOMMENDER || recommender_name(container).is_none_or(|name| name == "default"))
+    };
+    deployment.spec.replicas > 0 && containers.any(is_component)
+}
+
+fn recommender_name(container: &Value) -> Option<&str> {
+    let words =
+        ["command", "args"].into_iter().filter_map(|field| container[field].as_array()).flatten().filter_map(Value::as_str);
+    words.flat_map(|word| word.splitn(2, '=')).skip_while(|word| word.trim_start_matches('-') != "recommender-name").nth(1)
+}
+
+/// Creates or deletes the ConfigMap.
+pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reconciled {
+    let (client, (namespace, name)) = (controller.context.client(), STANDBY_CONFIG_MAP);
+    let current = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {
+        Err(error) if error.is_not_found() => None,
+        result => Some(result?),
+    };
+    let Some(reason) = controller.standby.reason() else {
+        if current.is_some() {
+            gone(client.delete(CONFIG_MAPS, namespace, name, &DeleteOptions::default()).await)?;
+            tracing::info!("the built-in Vertical Pod Autoscaler resumes");
+        }
+        return Ok(None);
+    };
+    let wanted = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": { "reason": reason } });
+    match current {
+        None => {
+            client.create::<Value>(CONFIG_MAPS, namespace, &wanted).await?;
+            tracing::info!("{reason}");
+        }
+        Some(current) if current["data"] != wanted["data"] => {
+            drop(client.update::<Value>(CONFIG_MAPS, namespace, name, &wanted).await?)
+        }
+        Some(_) => {}
+    }
+    // The ConfigMap has no informer, so its deletion is noticed by polling.
+    Ok(Some(controller.settings.updater_interval))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn components_are_recognized_by_their_image() {
+        for (image, arguments, replicas, expected) in [
+            ("registry.k8s.io/autoscaling/vpa-updater:1.5.1", json!([]), 1, true),
+            ("mirror:5000/vpa-recommender-arm64@sha256:00", json!(["--v=4"]), 1, true),
+            ("vpa-recommender", json!(["--recommender-name=default"]), 1, true),
+            ("vpa-recommender", json!(["--recommender-name", "frugal"]), 1, false),
+            ("vpa-admission-controller", json!([]), 0, false),
+            ("vpa-updater/nginx", json!([]), 1, false),
+        ] {
+            let template = json!({"spec": {"containers": [{"image": image, "args": arguments}]}});
+            let deployment = serde_json::from_value(json!({"spec": {"replicas": replicas, "template": template}})).unwrap();
+            assert_eq!(is_upstream_component(&deployment), expected, "{image} {arguments}");
+        }
+    }
+}

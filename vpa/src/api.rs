@@ -1,0 +1,203 @@
+//! The fields of a VerticalPodAutoscaler (`autoscaling.k8s.io/v1`).
+
+use std::sync::LazyLock;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::amounts::{Amounts, Resource};
+
+/// A VerticalPodAutoscaler.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Autoscaler {
+    /// Identity and version.
+    pub metadata: Metadata,
+    /// The target and the policies.
+    pub spec: Spec,
+    /// Undecoded, because any recommender may write it.
+    pub status: Value,
+}
+
+/// The metadata that the autoscaler reads.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[expect(missing_docs, reason = "the fields of ObjectMeta")]
+pub struct Metadata {
+    pub name: String,
+    pub namespace: String,
+    pub uid: String,
+    pub generation: i64,
+    pub resource_version: String,
+    pub creation_timestamp: Timestamp,
+}
+
+/// The spec of a VerticalPodAutoscaler.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    /// The workload whose pods are scaled.
+    pub target_ref: Reference,
+    /// When recommendations are applied.
+    pub update_policy: UpdatePolicy,
+    /// Constraints on recommendations.
+    pub resource_policy: ResourcePolicy,
+    /// At most one; only the name is used. Empty selects the default recommender.
+    pub recommenders: Vec<Reference>,
+    /// Not supported; decoded so that validation can reject it.
+    pub startup_boost: Option<Value>,
+}
+
+/// An object in the autoscaler's namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[expect(missing_docs, reason = "the fields of CrossVersionObjectReference")]
+pub struct Reference {
+    pub api_version: String,
+    pub kind: String,
+    pub name: String,
+}
+
+/// When recommendations are applied.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct UpdatePolicy {
+    /// `Recreate` by default.
+    pub update_mode: UpdateMode,
+    /// Overrides the number of live replicas below which no pod is evicted.
+    pub min_replicas: Option<i64>,
+    /// All must hold for a running pod to be updated.
+    pub eviction_requirements: Vec<EvictionRequirement>,
+    /// Overrides how soon after a container's start an OOM kill triggers an update.
+    #[serde(rename = "evictAfterOOMSeconds")]
+    pub evict_after_oom_seconds: Option<u32>,
+}
+
+/// How recommendations reach pods. Every mode but `Off` applies them to new pods.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum UpdateMode {
+    /// Pods are never changed.
+    Off,
+    /// Running pods are never changed.
+    Initial,
+    /// Running pods are evicted.
+    #[default]
+    #[serde(alias = "Auto")]
+    Recreate,
+    /// Running pods are resized, and evicted if that fails.
+    InPlaceOrRecreate,
+    /// Running pods are resized, and never evicted.
+    InPlace,
+}
+
+/// Holds if the target of at least one of the resources differs from the request in the given direction.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EvictionRequirement {
+    /// Resource names.
+    pub resources: Vec<String>,
+    /// The direction.
+    pub change_requirement: ChangeRequirement,
+}
+
+/// The direction of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum ChangeRequirement {
+    /// The container grows.
+    TargetHigherThanRequests,
+    /// The container shrinks.
+    TargetLowerThanRequests,
+}
+
+/// Constraints on recommendations.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ResourcePolicy {
+    /// The policy named `*` applies to containers that have none of their own.
+    pub container_policies: Vec<ContainerPolicy>,
+}
+
+/// Constraints for one container.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ContainerPolicy {
+    /// A container's name, or `*`.
+    pub container_name: String,
+    /// `Off` excludes the container.
+    pub mode: String,
+    /// Lower limits of the recommendation.
+    pub min_allowed: Amounts,
+    /// Upper limits of the recommendation; zero sets no limit.
+    pub max_allowed: Amounts,
+    /// CPU and memory by default.
+    pub controlled_resources: Option<Vec<String>>,
+    /// `RequestsAndLimits` by default, or `RequestsOnly`.
+    pub controlled_values: String,
+    /// A quantity that overrides the factor by which memory grows after an OOM kill.
+    pub oom_bump_up_ratio: Value,
+    /// A quantity that overrides the minimum increase after an OOM kill.
+    pub oom_min_bump_up: Value,
+    /// Overrides the length of the intervals whose memory peaks are recorded.
+    pub memory_aggregation_interval_seconds: Option<u32>,
+    /// Overrides the number of intervals for which an unused history is kept.
+    pub memory_aggregation_interval_count: Option<u64>,
+    /// Not supported; decoded so that validation can reject it.
+    pub startup_boost: Option<Value>,
+}
+
+/// The recommended requests of one container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Recommendation {
+    /// The container.
+    pub container_name: String,
+    /// The requests to set.
+    pub target: Amounts,
+    /// A pod that requests less is updated.
+    pub lower_bound: Amounts,
+    /// A pod that requests more is updated.
+    pub upper_bound: Amounts,
+    /// The target without `minAllowed` and `maxAllowed`.
+    pub uncapped_target: Amounts,
+}
+
+impl Autoscaler {
+    /// The recommendations in the status.
+    pub fn recommendations(&self) -> Vec<Recommendation> {
+        Vec::deserialize(&self.status["recommendation"]["containerRecommendations"]).unwrap_or_default()
+    }
+}
+
+impl Spec {
+    /// The policy that applies to a container.
+    pub fn policy(&self, container: &str) -> &ContainerPolicy {
+        static DEFAULT: LazyLock<ContainerPolicy> = LazyLock::new(ContainerPolicy::default);
+        let named = |name: &str| self.resource_policy.container_policies.iter().find(|policy| policy.container_name == name);
+        named(container).or_else(|| named("*")).unwrap_or_else(|| &*DEFAULT)
+    }
+
+    /// Whether the built-in recommender is responsible for the status.
+    pub fn uses_default_recommender(&self) -> bool {
+        self.recommenders.first().is_none_or(|recommender| recommender.name == "default")
+    }
+}
+
+impl ContainerPolicy {
+    /// Whether the resource of the container is autoscaled.
+    pub fn controls(&self, resource: Resource) -> bool {
+        let is_listed = |names: &Vec<String>| names.iter().any(|name| name == resource.name());
+        self.mode != "Off" && self.controlled_resources.as_ref().is_none_or(is_listed)
+    }
+
+    /// Whether limits keep their ratio to the requests.
+    pub fn scales_limits(&self) -> bool {
+        self.controlled_values != "RequestsOnly"
+    }
+
+    /// Limits an amount to `minAllowed` and `maxAllowed`.
+    pub fn cap(&self, resource: Resource, amount: i64) -> i64 {
+        let maximum = self.max_allowed[resource].filter(|maximum| *maximum > 0);
+        amount.max(self.min_allowed[resource].unwrap_or(0)).min(maximum.unwrap_or(i64::MAX))
+    }
+}

@@ -1,0 +1,38 @@
+//! Predicts whether the ResourceQuotas of a namespace admit a new pod.
+
+use jiff::Timestamp;
+use kontiki_api::{
+    object::Pointer,
+    quota::{Change, Evaluator, List, admit},
+};
+use serde_json::Value;
+
+/// Adds a new pod to the usage in the status of each quota. If it exceeds one, returns the reason and changes none.
+pub fn charge(quotas: &mut [Value], pod: &Value, now: Timestamp) -> Result<(), String> {
+    let change = Change { evaluator: Evaluator::new("", "pods"), object: pod, old: &Value::Null, is_status: false };
+    let charges: Vec<List> = quotas.iter().map(|quota| admit(&change, quota, now)).collect::<Result<_, _>>()?;
+    for (quota, mut charge) in quotas.iter_mut().zip(charges) {
+        if let Some(used) = quota.at_mut("/status/used") {
+            charge.add_all(&List::parse(Some(&*used)));
+            *used = charge.to_value();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn charges_accumulate_until_a_quota_is_exceeded() {
+        let status = json!({"hard": {"requests.cpu": "1"}, "used": {"requests.cpu": "100m"}});
+        let mut quotas = [json!({"metadata": {"name": "team"}, "status": status})];
+        let pod = json!({"spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "500m"}}}]}});
+        assert_eq!(charge(&mut quotas, &pod, Timestamp::UNIX_EPOCH), Ok(()));
+        assert!(charge(&mut quotas, &pod, Timestamp::UNIX_EPOCH).unwrap_err().starts_with("exceeded quota: team"));
+        assert_eq!(quotas[0]["status"]["used"]["requests.cpu"], "600m");
+    }
+}
