@@ -14,6 +14,7 @@ pub mod metrics;
 pub mod model;
 pub mod plugins;
 pub mod queue;
+pub mod simulation;
 
 use futures::future::BoxFuture;
 use kontiki_client::{Client, leader};

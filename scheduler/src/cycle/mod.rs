@@ -88,11 +88,7 @@ impl Scheduler {
             }));
         }
         self.turn = self.turn.wrapping_add(1);
-        let refusal = node_affinity::before_filters(pod)
-            .or_else(|| volume_restrictions::before_filters(pod, cluster))
-            .or_else(|| volume_binding::before_filters(pod, cluster))
-            .or_else(|| volume_zone::before_filters(pod, cluster));
-        if let Some(refusal) = refusal {
+        if let Some(refusal) = pre_filter(pod, cluster) {
             ended(ExtensionPoint::PreFilter, StepStatus::UnschedulableAndUnresolvable);
             return hopeless(&refusal, message::before_filters(cluster.len(), &refusal, None), false);
         }
@@ -138,6 +134,35 @@ impl Scheduler {
         let devices = dynamic_resources::prepare(&shape.subject, chosen.0);
         Decision::Node { name: chosen.0.name().to_owned(), volumes, devices }
     }
+
+    /// Runs only the filters: no scoring and no preemption. Fails if the pod is rejected whatever the node. The cluster's order
+    /// of nodes must be fresh ([`Cluster::reorder`]).
+    pub fn filter<'a>(&mut self, pod: &Arc<Pod>, cluster: &'a Cluster) -> Result<Filtered<'a>, Rejection> {
+        pre_filter(pod, cluster).map_or(Ok(()), Err)?;
+        let shape = self.shapes.of(pod, cluster);
+        dynamic_resources::before_filters(&shape.subject).map_or(Ok(()), Err)?;
+        let nodes: Vec<(usize, &'a NodeInfo)> = cluster.nodes().collect();
+        let found = search(pod, &nodes, 0, cluster, shape)?;
+        Ok(Filtered {
+            feasible: found.fitting.iter().map(|index| nodes[*index].1).collect(),
+            rejected: found.refusals.into_iter().map(|(index, rejection)| (nodes[index].1, rejection)).collect(),
+        })
+    }
+}
+
+/// The result of [`Scheduler::filter`]. In a large cluster the search ends once [`wanted`] nodes are feasible.
+pub struct Filtered<'a> {
+    /// Nodes that pass all filters.
+    pub feasible: Vec<&'a NodeInfo>,
+    /// The other nodes that were checked, each with its first rejection.
+    pub rejected: Vec<(&'a NodeInfo, Rejection)>,
+}
+
+fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
+    node_affinity::before_filters(pod)
+        .or_else(|| volume_restrictions::before_filters(pod, cluster))
+        .or_else(|| volume_binding::before_filters(pod, cluster))
+        .or_else(|| volume_zone::before_filters(pod, cluster))
 }
 
 /// The decision about a pod that no node can help.

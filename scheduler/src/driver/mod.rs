@@ -5,7 +5,7 @@ mod bind;
 mod cancellation;
 mod claims;
 mod inbox;
-mod observe;
+pub(crate) mod observe;
 mod preemption;
 mod report;
 #[cfg(test)]

@@ -144,6 +144,11 @@ impl Observed {
         events.iter().any(|event| matches!(event, Event::NodeLeft | Event::PodLeft(_)))
     }
 
+    /// All pods, as of the last [`Self::apply`].
+    pub fn pods(&self) -> impl Iterator<Item = &Arc<Pod>> {
+        self.known_pods.values()
+    }
+
     fn storage(&self, cluster: &mut Cluster, events: &mut Vec<Event>) {
         let mut changed = self.claims.pour(&mut cluster.claims, |key| (key.namespace, key.name));
         if changed {
@@ -202,7 +207,10 @@ impl Observed {
 
 /// Whether nothing is another that scheduling looks at: nodes report often, and mostly the same.
 fn is_same(before: &Node, after: &Node) -> bool {
-    before.spec == after.spec && before.status == after.status && before.metadata.labels == after.metadata.labels
+    let (old, new) = (&before.metadata, &after.metadata);
+    before.spec == after.spec
+        && before.status == after.status
+        && (&old.uid, &old.labels, &old.annotations) == (&new.uid, &new.labels, &new.annotations)
 }
 
 /// What became of one pod.

@@ -56,10 +56,11 @@ pub struct Meta {
 /// On a claim that the scheduler made for a pod's extended resources.
 pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// Annotations of volumes and claims; applied configurations and other long ones stay out of memory.
+/// Annotations of volumes, claims and the cluster autoscaler; applied configurations and other long ones stay out of memory.
 fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
-    all.retain(|key, _| key.starts_with("pv.kubernetes.io/") || key.starts_with("volume.") || key == EXTENDED_RESOURCE_CLAIM);
+    let prefixes = ["pv.kubernetes.io/", "volume.", "cluster-autoscaler.kubernetes.io/"];
+    all.retain(|key, _| prefixes.iter().any(|prefix| key.starts_with(prefix)) || key == EXTENDED_RESOURCE_CLAIM);
     Ok(all)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kontiki_api::{kinds::pod::resources::Amounts, quantity::Quantity, taint::Taint};
 use serde::{Deserialize, Deserializer};
 
-use super::{Meta, requests::Requests};
+use super::{Meta, pod::Condition, requests::Requests};
 
 /// A node.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -28,6 +28,9 @@ pub struct NodeSpec {
     /// Taints.
     #[serde(deserialize_with = "super::list")]
     pub taints: Vec<Taint>,
+    /// The cloud provider's ID of the machine; may be empty.
+    #[serde(rename = "providerID")]
+    pub provider_id: String,
 }
 
 /// What a node has.
@@ -42,6 +45,14 @@ pub struct NodeStatus {
     /// What it can do that not every node can.
     #[serde(deserialize_with = "super::list")]
     pub declared_features: Vec<String>,
+    /// Whether the `Ready` condition is true.
+    #[serde(rename = "conditions", deserialize_with = "is_ready")]
+    pub is_ready: bool,
+}
+
+fn is_ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    let conditions: Vec<Condition> = super::list(deserializer)?;
+    Ok(conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True"))
 }
 
 /// What pods may take.

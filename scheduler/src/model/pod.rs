@@ -126,6 +126,8 @@ pub struct PodSpec {
     pub own_claims: BTreeSet<String>,
     /// Disks.
     pub disks: Vec<Disk>,
+    /// Names of its `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the pod moves.
+    pub local_volumes: Vec<String>,
     /// What its node must be able to do that not every node can.
     pub features: Vec<&'static str>,
 }
@@ -279,6 +281,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
         claims: volumes().filter_map(|volume| own_claim(volume, &metadata.name).or_else(|| claim(volume))).collect(),
         own_claims: volumes().filter_map(|volume| own_claim(volume, &metadata.name)).collect(),
         disks: volumes().filter_map(disk).collect(),
+        local_volumes: volumes().filter_map(local_volume).collect(),
         features: features::needed(spec),
     }
 }
@@ -298,6 +301,11 @@ fn claim(volume: &Value) -> Option<String> {
 fn own_claim(volume: &Value, pod: &str) -> Option<String> {
     volume.get("ephemeral")?;
     Some(format!("{pod}-{}", volume["name"].as_str()?))
+}
+
+fn local_volume(volume: &Value) -> Option<String> {
+    let is_local = volume.get("hostPath").is_some() || volume.get("emptyDir").is_some_and(|empty| empty["medium"] != "Memory");
+    volume["name"].as_str().filter(|_| is_local).map(str::to_owned)
 }
 
 fn disk(volume: &Value) -> Option<Disk> {

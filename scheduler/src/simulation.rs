@@ -1,0 +1,130 @@
+//! Scheduling simulation for the cluster autoscaler: where would a pod fit if nodes were added or removed?
+//!
+//! A [`Watcher`] keeps the same cache as the scheduler. A [`Simulation`] changes such a cache and runs the filters on it.
+//! Invariant: dropping a simulation restores the cache.
+
+use std::{sync::Arc, time::Instant};
+
+use kontiki_client::Client;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    cluster::Cluster,
+    cycle::{Filtered, Scheduler},
+    driver::observe::Observed,
+    model::{Node, Pod},
+    plugins::Rejection,
+    queue::Queue,
+};
+
+/// Watches everything that scheduling depends on.
+pub struct Watcher {
+    observed: Observed,
+    cluster: Cluster,
+}
+
+impl Watcher {
+    /// Starts the watches, which run until `cancel` and signal each change on `changed`.
+    pub fn start(client: &Client, changed: &Arc<Notify>, cancel: &CancellationToken) -> Self {
+        Self { observed: Observed::open(client, changed, cancel), cluster: Cluster::default() }
+    }
+
+    /// Waits until every kind has been listed.
+    pub async fn synced(&self) {
+        self.observed.synced().await;
+    }
+
+    /// Applies the pending events. Returns the cache and all pods, including those that have no node.
+    pub fn update(&mut self) -> (&mut Cluster, Vec<Arc<Pod>>) {
+        // Without a scheduler name no pod is queued.
+        self.observed.apply(&mut self.cluster, &mut Queue::default(), &[], Instant::now());
+        self.cluster.reorder();
+        (&mut self.cluster, self.observed.pods().cloned().collect())
+    }
+}
+
+/// Reverts one change.
+enum Undo {
+    RemoveNode(String),
+    RestoreNode(Arc<Node>),
+    RemovePod(String),
+    RestorePod(Arc<Pod>, String),
+}
+
+/// A point to which a [`Simulation`] can roll back.
+#[derive(Clone, Copy)]
+pub struct Checkpoint(usize);
+
+/// A cluster with hypothetical changes.
+pub struct Simulation<'a> {
+    cluster: &'a mut Cluster,
+    scheduler: Scheduler,
+    undo: Vec<Undo>,
+}
+
+impl<'a> Simulation<'a> {
+    /// Starts without changes.
+    pub fn new(cluster: &'a mut Cluster) -> Self {
+        Self { cluster, scheduler: Scheduler::default(), undo: Vec::new() }
+    }
+
+    /// The cluster with the changes so far.
+    pub fn cluster(&self) -> &Cluster {
+        self.cluster
+    }
+
+    /// Adds an empty node, whose name must be new.
+    pub fn add_node(&mut self, node: Node) {
+        self.undo.push(Undo::RemoveNode(node.metadata.name.clone()));
+        self.cluster.set_node(Arc::new(node));
+    }
+
+    /// Removes a node. Its pods count nowhere until they are placed again.
+    pub fn remove_node(&mut self, name: &str) {
+        if let Some(info) = self.cluster.node(name) {
+            self.undo.push(Undo::RestoreNode(Arc::clone(&info.node)));
+            self.cluster.remove_node(name);
+        }
+    }
+
+    /// Puts a pod on a node without checking that it fits. `origin` is the pod as it is placed now, if it is.
+    pub fn place(&mut self, pod: Arc<Pod>, node: &str, origin: Option<&Arc<Pod>>) {
+        let uid = &pod.metadata.uid;
+        self.undo.push(match origin.zip(self.cluster.place_of(uid)) {
+            Some((origin, node)) => Undo::RestorePod(Arc::clone(origin), node.to_owned()),
+            None => Undo::RemovePod(uid.clone()),
+        });
+        self.cluster.place(pod, node);
+    }
+
+    /// Runs the scheduler's filters for a pod that has no `nodeName`; see [`Scheduler::filter`].
+    pub fn filter(&mut self, pod: &Arc<Pod>) -> Result<Filtered<'_>, Rejection> {
+        self.cluster.reorder();
+        self.scheduler.filter(pod, self.cluster)
+    }
+
+    /// The current state.
+    pub fn checkpoint(&self) -> Checkpoint {
+        Checkpoint(self.undo.len())
+    }
+
+    /// Reverts the changes after a checkpoint.
+    pub fn roll_back(&mut self, checkpoint: Checkpoint) {
+        for undo in self.undo.drain(checkpoint.0..).rev() {
+            match undo {
+                Undo::RemoveNode(name) => self.cluster.remove_node(&name),
+                Undo::RestoreNode(node) => self.cluster.set_node(node),
+                Undo::RemovePod(uid) => drop(self.cluster.displace(&uid)),
+                Undo::RestorePod(pod, node) => self.cluster.place(pod, &node),
+            }
+        }
+        self.cluster.reorder();
+    }
+}
+
+impl Drop for Simulation<'_> {
+    fn drop(&mut self) {
+        self.roll_back(Checkpoint(0));
+    }
+}
