@@ -83,6 +83,8 @@ pub struct Configuration {
     pub dns_servers: Vec<IpAddr>,
     /// Domain of the cluster's names, which must be the one that the node is started with.
     pub cluster_domain: Option<String>,
+    /// The Node's `spec.providerID`, by which a cloud provider finds the machine.
+    pub provider_id: Option<String>,
     /// The node's own resolver settings.
     pub resolv_conf: Option<PathBuf>,
     /// Authority of those who may ask the kubelet.
@@ -123,6 +125,7 @@ impl Default for Configuration {
             unsafe_sysctls: Vec::new(),
             dns_servers: Vec::new(),
             cluster_domain: None,
+            provider_id: None,
             resolv_conf: None,
             client_ca: None,
             shutdown: Vec::new(),
@@ -198,6 +201,8 @@ struct File {
     #[serde(rename = "clusterDNS")]
     cluster_dns: Vec<IpAddr>,
     cluster_domain: Option<String>,
+    #[serde(rename = "providerID")]
+    provider_id: Option<String>,
     resolv_conf: Option<PathBuf>,
     authentication: Authentication,
     feature_gates: BTreeMap<String, bool>,
@@ -340,6 +345,7 @@ impl Configuration {
         self.unsafe_sysctls = file.allowed_unsafe_sysctls;
         self.dns_servers = file.cluster_dns;
         self.cluster_domain = file.cluster_domain.filter(|domain| !domain.is_empty());
+        self.provider_id = file.provider_id.filter(|id| !id.is_empty());
         self.resolv_conf = file.resolv_conf.filter(is_named);
         self.client_ca = file.authentication.x509.client_ca_file.filter(is_named);
         self

@@ -75,7 +75,6 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("podCIDR", &[]),
     ("podsPerCore", &["0"]),
     ("port", &["10250", "0"]),
-    ("providerID", &[]),
     ("qosReserved", &[]),
     ("readOnlyPort", &["0"]),
     ("registerNode", &["true"]),

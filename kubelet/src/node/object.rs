@@ -169,6 +169,9 @@ pub fn describe(options: &Options) -> Value {
         "metadata": { "name": options.node_name, "labels": labels, "annotations": { ATTACHED_BY_CONTROLLER: "true" } },
         "spec": {},
     });
+    if let Some(id) = &options.configuration.provider_id {
+        node["spec"]["providerID"] = json!(id);
+    }
     if !options.taints.is_empty() {
         node["spec"]["taints"] = options.taints.iter().map(taint).collect();
     }
