@@ -38,7 +38,7 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 21] = [
+const ARROWS: [(&str, &[&str]); 22] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
@@ -51,13 +51,27 @@ const ARROWS: [(&str, &[&str]); 21] = [
     ("client", &["proto", "api"]),
     ("controllers", &["metrics", "api", "vpa", "client"]),
     ("scheduler", &["metrics", "api", "client"]),
+    ("autoscaler", &["metrics", "yaml", "api", "client", "scheduler"]),
     ("proxy", &["metrics", "api", "client"]),
     ("kubelet", &["proto", "metrics", "api", "client", "shim"]),
     ("shim", &[]),
     ("deploy", &["api", "client", "kubelet"]),
     (
         "node",
-        &["proto", "metrics", "api", "store", "apiserver", "client", "controllers", "scheduler", "proxy", "kubelet", "deploy"],
+        &[
+            "proto",
+            "metrics",
+            "api",
+            "store",
+            "apiserver",
+            "client",
+            "controllers",
+            "scheduler",
+            "autoscaler",
+            "proxy",
+            "kubelet",
+            "deploy",
+        ],
     ),
     ("ctl", &["proto", "yaml", "api", "client"]),
     ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl"]),

@@ -111,7 +111,8 @@ impl FlagValues {
 }
 
 /// Flags that name a place for a process's own state, which a local node has in its own file system.
-const NODE_STATE: [&str; 6] = ["write_kubeconfig", "data_dir", "store_dir", "log_dir", "run_dir", "handover_socket"];
+const NODE_STATE: [&str; 7] =
+    ["write_kubeconfig", "autoscaler_socket", "data_dir", "store_dir", "log_dir", "run_dir", "handover_socket"];
 
 /// The mounts that give a local node the files that environment variables name for `server`, `agent` and the TLS library.
 pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {

@@ -65,6 +65,7 @@ impl KindCluster {
         Request {
             servers: Some(self.servers),
             agents: Some(self.agents),
+            max_agents: None,
             process_runtime: None,
             port: self.port,
             ip_family: self.ip_family,

@@ -6,7 +6,7 @@ mod request;
 mod settings;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
@@ -238,6 +238,12 @@ pub struct ClusterSpec {
     /// Its nodes, servers first, once one has been added or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<Vec<Node>>,
+    /// The number of agents up to which the cluster autoscaler adds some. Without it the autoscaler is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_agents: Option<u8>,
+    /// Names of the agents that the autoscaler added. It removes no others.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub autoscaled: BTreeSet<String>,
     /// How its nodes become members.
     #[serde(default)]
     pub formation: Formation,
@@ -292,6 +298,8 @@ impl ClusterSpec {
             servers,
             agents,
             members: None,
+            max_agents: None,
+            autoscaled: BTreeSet::new(),
             formation: Formation::Join,
             process_runtime: None,
             port,
@@ -378,6 +386,14 @@ impl ClusterSpec {
         }
         if self.agents > AGENTS_MAX {
             mistakes.push(format!("--agents {}: must be at most {AGENTS_MAX}", self.agents));
+        }
+        if let Some(max) = self.max_agents {
+            if !(self.agents..=AGENTS_MAX).contains(&max) {
+                mistakes.push(format!("--max-agents {max}: must be {} (the number of --agents) to {AGENTS_MAX}", self.agents));
+            }
+            if self.formation != Formation::Join {
+                mistakes.push("--max-agents: the nodes of this cluster are fixed".to_owned());
+            }
         }
         if self.port == 0 {
             mistakes.push("--port 0: must be 1 to 65535".to_owned());

@@ -7,7 +7,10 @@ use kontiki_deploy::{
     local::{diagnosis, paths::Paths, preflight, status},
     output,
 };
-use kontiki_node::cluster::operator::{Cluster, find_kubeconfig};
+use kontiki_node::cluster::{
+    autoscaler,
+    operator::{Cluster, find_kubeconfig},
+};
 
 use crate::config_file::FlagValues;
 
@@ -35,7 +38,9 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
         return super::runtime()?.block_on(super::cluster::member::status(&cluster));
     }
     preflight::require_root()?;
-    let report = diagnosis::diagnose(&status::observe(&arguments.name)?);
+    let observed = status::observe(&arguments.name)?;
+    let (groups, problems) = autoscaler::local::status(&observed)?;
+    let report = diagnosis::diagnose(&observed).with_node_groups(&observed.name, groups, problems);
     for line in &report.lines {
         output::line(line)?;
     }

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use kontiki_deploy::local::supervisor;
+use kontiki_node::cluster::operator::local::LocalOperator;
 
 /// Flags.
 #[derive(clap::Args)]
@@ -14,5 +15,5 @@ pub struct Arguments {
 /// Runs until it is told to end.
 pub fn run(arguments: &Arguments) -> Result<()> {
     super::start_logging();
-    super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, super::until_signal()?).await })
+    super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, &LocalOperator, super::until_signal()?).await })
 }

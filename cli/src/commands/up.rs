@@ -35,6 +35,9 @@ pub struct Arguments {
     /// Number of agents [default: 2]
     #[arg(long, env = "KONTIKI_AGENTS")]
     agents: Option<u8>,
+    /// Turn the cluster autoscaler on: it adds agents for unschedulable pods, up to this total, and removes them when unneeded
+    #[arg(long, value_name = "COUNT", env = "KONTIKI_MAX_AGENTS")]
+    max_agents: Option<u8>,
     /// IP family of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
     #[arg(long, env = "KONTIKI_IP_FAMILY")]
     ip_family: Option<IpFamily>,
@@ -119,6 +122,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
     Request {
         servers: arguments.servers.or(file.servers),
         agents: arguments.agents.or(file.agents),
+        max_agents: arguments.max_agents,
         process_runtime: arguments.enable_process_runtime,
         port: arguments.port.or(file.port),
         ip_family: arguments.ip_family.or(file.ip_family),

@@ -92,6 +92,20 @@ pub struct Report {
     pub advice: Vec<String>,
 }
 
+impl Report {
+    /// Adds a line for each of the cluster autoscaler's node groups, and its problems.
+    #[must_use]
+    pub fn with_node_groups(mut self, cluster: &str, groups: Vec<String>, problems: Vec<String>) -> Self {
+        let printable = |text: String| text.replace(char::is_control, " ");
+        self.lines.extend(groups.into_iter().map(|group| format!("group    {}", printable(group))));
+        if let Some(verdict) = self.lines.first_mut().filter(|_| self.healthy && !problems.is_empty()) {
+            (*verdict, self.healthy) = (format!("cluster {cluster}: unhealthy"), false);
+        }
+        self.advice.extend(problems.into_iter().map(printable));
+        self
+    }
+}
+
 /// Judges what was seen.
 #[must_use]
 pub fn diagnose(seen: &Observed) -> Report {

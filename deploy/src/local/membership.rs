@@ -22,7 +22,10 @@ use super::{
     readiness::Waiter,
     supervisor,
 };
-use crate::spec::{ClusterSpec, Node, Role};
+use crate::{
+    files::{SECRET, write_atomically},
+    spec::{ClusterSpec, Node, Role},
+};
 
 /// How long the agents may take to learn of the servers that remain. They ask every five seconds.
 const LEARN_DEADLINE: Duration = Duration::from_secs(15);
@@ -38,14 +41,31 @@ struct Change {
 
 /// Adds a node and returns it once it is Ready. A node that does not become Ready is removed again.
 pub fn add(cluster: &str, role: Role, operator: &'static dyn Operator) -> Result<Node> {
-    let mut change = Change::begin(cluster, operator)?;
+    let change = Change::begin(cluster, operator)?;
     let (spec, node) = change.spec.with_node(role)?;
+    add_node(change, spec, node, None)
+}
+
+/// The same for an agent of the cluster autoscaler, which joins with `token`.
+pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str, operator: &'static dyn Operator) -> Result<()> {
+    let change = Change::begin(cluster, operator)?;
+    let (spec, node) = change.spec.with_autoscaled_agent(name)?;
+    add_node(change, spec, node, Some(token)).map(drop)
+}
+
+/// Removes an agent if it exists and the cluster autoscaler added it.
+pub(super) fn remove_autoscaled(cluster: &str, name: &str, operator: &'static dyn Operator) -> Result<()> {
+    let change = Change::begin(cluster, operator)?;
+    change.spec.node(name).filter(|_| change.spec.autoscaled.contains(name)).map_or(Ok(()), |node| change.remove(&node))
+}
+
+fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&str>) -> Result<Node> {
     let server = change.ready_server(&node)?;
     change.remove_files(&node)?;
     images::copy_imported(&change.paths, &change.spec, &node)?;
     provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
     change.spec = spec;
-    let Err(error) = change.admit(&node, &server) else { return Ok(node) };
+    let Err(error) = change.admit(&node, &server, token) else { return Ok(node) };
     Err(match change.remove(&node) {
         Ok(()) => error.context(format!("{} was not added", node.name)),
         Err(cleanup) => {
@@ -79,9 +99,12 @@ impl Change {
         ready.with_context(|| format!("no other server is ready; `kontiki status --name {}` shows why", self.spec.name))
     }
 
-    fn admit(&self, node: &Node, server: &Node) -> Result<()> {
+    fn admit(&self, node: &Node, server: &Node, token: Option<&str>) -> Result<()> {
         let nodes = vec![node.clone()];
-        join::issue_token(&self.paths, server, nodes.clone(), self.operator)?;
+        match token {
+            Some(token) => write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET)?,
+            None => join::issue_token(&self.paths, server, nodes.clone(), self.operator)?,
+        }
         let waiter = Waiter::new(&self.paths, &self.spec, nodes.clone())?;
         if node.role == Role::Server {
             waiter.servers(&nodes)?;

@@ -8,13 +8,15 @@
 //! each node through [`launch`] (joins the node's [`cgroup`], creates its namespaces) and [`node_init`] (PID 1: mounts, address,
 //! processes). The [`forwarder`] proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
 //!
-//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later.
+//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later, also for
+//! the cluster autoscaler ([`autoscaling`]).
 //!
 //! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. [`upgrade`] replaces the
 //! processes of another build. [`status`] collects a cluster's state and [`diagnosis`] reports its problems. [`down`] finds and
 //! removes everything by the cluster's name.
 
 pub mod addons;
+pub mod autoscaling;
 pub mod cgroup;
 pub mod chaos;
 mod crash_loop;

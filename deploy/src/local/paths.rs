@@ -185,6 +185,12 @@ impl Paths {
         Some(self.node(node).join("api.sock")).filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
     }
 
+    /// Socket on which the supervisor serves a server's cluster autoscaler.
+    #[must_use]
+    pub fn autoscaler_socket(&self, server: &str) -> PathBuf {
+        self.node(server).join("autoscaler/provider.sock")
+    }
+
     /// The node's root file system (`root`) and the writable layers of its overlays.
     #[must_use]
     pub fn node_file_system(&self, node: &str) -> PathBuf {

@@ -24,9 +24,11 @@ use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    autoscaling,
     cgroup::{self, Cgroup},
     crash_loop::{self, Backoff},
     egress, faults, forwarder,
+    join::Operator,
     launch::this_program,
     link,
     paths::{Paths, STATE, state_root},
@@ -124,11 +126,11 @@ fn take_lock(paths: &Paths) -> Result<Flock<File>> {
 }
 
 /// Runs a cluster until `cancel`.
-pub fn run(name: &str, cancel: CancellationToken) -> BoxFuture<'_, Result<()>> {
-    Box::pin(supervise(name, cancel))
+pub fn run<'a>(name: &'a str, operator: &'static dyn Operator, cancel: CancellationToken) -> BoxFuture<'a, Result<()>> {
+    Box::pin(supervise(name, operator, cancel))
 }
 
-async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
+async fn supervise(name: &str, operator: &'static dyn Operator, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
     let _lock = take_lock(&paths)?;
     // Leaves the terminal of `kontiki up`. It fails only if this process already leads a process group.
@@ -142,6 +144,7 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let current = watch::Sender::new(spec.clone());
     let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
     let egress = egress::start(&paths, &spec, &cancel).await?;
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe(), operator)));
     announce()?;
     run_nodes(&paths, &current, &cancel).await;
     let spec = current.borrow().clone();

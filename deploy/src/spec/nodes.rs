@@ -89,13 +89,35 @@ impl ClusterSpec {
         Ok((Self { members: Some(nodes), ..self.clone() }, node))
     }
 
+    /// The agents that the autoscaler may add next, in order. The numbers of the initial agents have settings of their own.
+    #[must_use]
+    pub fn free_agents(&self) -> Vec<Node> {
+        let nodes = self.nodes();
+        let numbers = self.agents.saturating_add(1)..=AGENTS_MAX;
+        let free = numbers.map(|number| numbered(Role::Agent, number)).filter(|node| !nodes.contains(node));
+        free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent))).collect()
+    }
+
+    /// The spec with one of [`Self::free_agents`], and that node.
+    pub fn with_autoscaled_agent(&self, name: &str) -> Result<(Self, Node)> {
+        self.check_changeable()?;
+        let node = self.free_agents().into_iter().find(|node| node.name == name);
+        let node = node.with_context(|| format!("the name {name} is taken, or the cluster has reached --max-agents"))?;
+        let (mut spec, mut nodes) = (self.clone(), [self.nodes(), vec![node.clone()]].concat());
+        nodes.sort_by_key(|node| node.address);
+        spec.members = Some(nodes);
+        spec.autoscaled.insert(node.name.clone());
+        Ok((spec, node))
+    }
+
     /// The spec without a node.
     pub fn without_node(&self, node: &Node) -> Result<Self> {
         self.check_changeable()?;
         let nodes: Vec<Node> = self.nodes().into_iter().filter(|other| other != node).collect();
         let has_server = nodes.iter().any(|node| node.role == Role::Server);
         ensure!(has_server, "{} is the only server; `kontiki down --name {}` removes the cluster", node.name, self.name);
-        Ok(Self { members: Some(nodes), ..self.clone() })
+        let autoscaled = self.autoscaled.iter().filter(|name| **name != node.name).cloned().collect();
+        Ok(Self { members: Some(nodes), autoscaled, ..self.clone() })
     }
 
     fn check_changeable(&self) -> Result<()> {

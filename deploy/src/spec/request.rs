@@ -11,6 +11,8 @@ pub struct Request {
     pub servers: Option<u8>,
     /// Number of agents; 2 in a new cluster.
     pub agents: Option<u8>,
+    /// Turns the cluster autoscaler on; off in a new cluster.
+    pub max_agents: Option<u8>,
     /// Whether the nodes run plain processes; off in a new cluster.
     pub process_runtime: Option<bool>,
     /// Port of the API on the host; 6443 in a new cluster.
@@ -43,6 +45,7 @@ impl Request {
         ClusterSpec {
             servers: other(self.servers, Role::Server).unwrap_or(base.servers),
             agents: other(self.agents, Role::Agent).unwrap_or(base.agents),
+            max_agents: self.max_agents.or(base.max_agents),
             process_runtime: self.process_runtime.or(base.process_runtime),
             port: self.port.unwrap_or(base.port),
             ip_family: self.ip_family.unwrap_or(base.ip_family),

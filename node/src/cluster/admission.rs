@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{
     protocol::{Member, NodeIdentity, Role},
-    records::{NodeRecord, TokenRecord},
+    records::{NodeRecord, OneTime, TokenRecord},
     settings::Settings,
     token,
 };
@@ -23,6 +23,19 @@ pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()
     }
     ensure!(token.role == role, "the token is for {}s, not for {role}s; {remedy}", token.role);
     Ok(())
+}
+
+/// The state of a one-time token once `node` has used it. The machine that used it may use it again, to repeat its join.
+pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
+    let used = OneTime { node: Some(node.name.clone()), used_by: Some(token::hash(&node.secret)) };
+    ensure!(
+        !token.is_used() || *token == used,
+        "the one-time token was already used; create another with `kontiki token create`"
+    );
+    if let Some(name) = token.node.as_ref().filter(|name| **name != node.name) {
+        bail!("the token is for the node {name}, not for {}; set --node-name {name}", node.name);
+    }
+    Ok(used)
 }
 
 /// Checks the addresses that a node wants in its certificate. `of_servers` are those at which clients expect an API server.
@@ -131,6 +144,19 @@ mod tests {
             is_learner: false,
             status: None,
         }
+    }
+
+    #[test]
+    fn a_one_time_token_admits_one_machine_as_often_as_it_retries() {
+        let machine = |name: &str, secret: &str| NodeIdentity {
+            name: name.to_owned(),
+            secret: secret.to_owned(),
+            addresses: Vec::new(),
+            public_key: String::new(),
+        };
+        let used = use_once(&OneTime::default(), &machine("a", "first")).unwrap();
+        assert!(use_once(&used, &machine("a", "first")).unwrap() == used);
+        assert!(use_once(&used, &machine("a", "second")).is_err() && use_once(&used, &machine("b", "first")).is_err());
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 mod admission;
 pub mod agent;
+pub mod autoscaler;
 pub mod backup;
 pub(crate) mod certificates;
 mod encryption;

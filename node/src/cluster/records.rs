@@ -29,8 +29,28 @@ pub struct TokenRecord {
     pub role: Role,
     /// Absent if it never expires.
     pub expires: Option<Timestamp>,
+    /// Present if only one machine may join with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_time: Option<OneTime>,
     pub(super) proof_hash: String,
     pub(super) seal_key: String,
+}
+
+/// The state of a one-time token.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OneTime {
+    /// The only name that may join with it. Unless the token was created for a name, its first use sets this.
+    pub node: Option<String>,
+    /// Hash of the node secret of the machine that has used it, which may repeat its join.
+    pub(super) used_by: Option<String>,
+}
+
+impl OneTime {
+    /// Whether a machine has joined with it.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        self.used_by.is_some()
+    }
 }
 
 impl Record for TokenRecord {

@@ -127,7 +127,11 @@ impl Components {
     /// The metrics endpoints that Kubernetes serves from separate processes, on the ports where monitoring expects them.
     pub(super) fn metrics_endpoints(&self, address: IpAddr) -> impl Iterator<Item = Component> + use<> {
         let endpoint = |port: u16, register: fn(&mut Registry)| Component::new((address, port).into(), registry(register));
-        let controllers = self.controllers.is_some().then(|| endpoint(CONTROLLERS_PORT, kontiki_controllers::metrics::register));
+        let register_controllers: fn(&mut Registry) = |registry| {
+            kontiki_controllers::metrics::register(registry);
+            kontiki_autoscaler::metrics::register(registry);
+        };
+        let controllers = self.controllers.is_some().then(|| endpoint(CONTROLLERS_PORT, register_controllers));
         controllers.into_iter().chain(self.has_scheduler.then(|| endpoint(SCHEDULER_PORT, kontiki_scheduler::metrics::register)))
     }
 }

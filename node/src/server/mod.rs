@@ -112,6 +112,7 @@ impl Member {
         store.register_metrics(&mut metrics);
         kontiki_controllers::metrics::register(&mut metrics);
         kontiki_scheduler::metrics::register(&mut metrics);
+        kontiki_autoscaler::metrics::register(&mut metrics);
         kontiki_client::metrics::register(&mut metrics);
         let api_server = self.api_server.start(kv, metrics, cancel).await?;
         self.components.start(&api_server.handle, cancel);

@@ -43,7 +43,8 @@ fn print_members(members: &[Member]) -> Result<()> {
 /// Prints the cluster's health; the exit code is 1 if it has a problem.
 pub async fn status(cluster: &Cluster) -> Result<ExitCode> {
     let observed = cluster.observe().await?;
-    let problems = health::problems(&observed, Timestamp::now());
+    let (groups, of_groups) = if observed.machines.is_ok() { cluster.node_groups().await } else { Default::default() };
+    let problems = [health::problems(&observed, Timestamp::now()), of_groups].concat();
     output::line(format_args!("cluster {}: {}", cluster.url, if problems.is_empty() { "healthy" } else { "unhealthy" }))?;
     print_members(&observed.members)?;
     if let Ok(machines) = &observed.machines {
@@ -54,6 +55,9 @@ pub async fn status(cluster: &Cluster) -> Result<ExitCode> {
         {
             output::line(format_args!("certificates: the first expires at {expires:.0}, on {}", super::printable(name)))?;
         }
+    }
+    for group in &groups {
+        output::line(format_args!("node group {}", super::printable(group)))?;
     }
     super::backup::print_status(&observed.members)?;
     for problem in &problems {

@@ -17,6 +17,9 @@ pub enum Command {
         /// How long it is valid, such as 30m, 24h or 7d; 0 never expires
         #[arg(long, default_value = "24h", value_parser = super::duration)]
         ttl: Duration,
+        /// Let only one machine join with it
+        #[arg(long)]
+        one_time: bool,
     },
     /// List the join tokens, without their secrets
     List,
@@ -29,14 +32,24 @@ pub enum Command {
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     match command {
-        Command::Create { role, ttl } => output::line(cluster.create_token(role, Some(ttl).filter(|ttl| !ttl.is_zero())).await?),
+        Command::Create { role, ttl, one_time } => {
+            let ttl = Some(ttl).filter(|ttl| !ttl.is_zero());
+            output::line(if one_time {
+                cluster.create_one_time_token(role, ttl).await?
+            } else {
+                cluster.create_token(role, ttl).await?
+            })
+        }
         Command::List => {
             let expiry = |expires: Option<Timestamp>| match expires {
                 None => "never".to_owned(),
                 Some(time) if time <= Timestamp::now() => format!("{time:.0} (expired)"),
                 Some(time) => format!("{time:.0}"),
             };
-            let rows = cluster.tokens().await?.into_iter().map(|token| [token.id, token.role.to_string(), expiry(token.expires)]);
+            let rows = cluster.tokens().await?.into_iter().map(|token| {
+                let note = token.one_time.map_or("", |one_time| if one_time.is_used() { " (used)" } else { " (one-time)" });
+                [token.id, token.role.to_string(), expiry(token.expires) + note]
+            });
             super::print_table(["ID", "ROLE", "EXPIRES"], rows)
         }
         Command::Delete { token } => output::line(format_args!("token {} was deleted", cluster.delete_token(&token).await?)),

@@ -8,7 +8,7 @@ use std::{
 
 use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
 
-use super::backup_flags::BackupFlags;
+use super::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags};
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
     commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags, vpa_flags::VpaFlags},
@@ -155,6 +155,8 @@ pub struct Arguments {
     pub(super) vpa: VpaFlags,
     #[command(flatten, next_help_heading = "Backups")]
     pub(super) backups: BackupFlags,
+    #[command(flatten, next_help_heading = "Cluster autoscaler")]
+    pub(super) autoscaler: AutoscalerFlags,
     #[command(flatten, next_help_heading = "The server's node")]
     pub(super) node: NodeFlags,
     #[command(flatten, next_help_heading = "Explicit certificates and members, instead of --cluster-init or --join")]

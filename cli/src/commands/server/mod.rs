@@ -1,5 +1,6 @@
 //! `kontiki server`: a control-plane node that creates or joins a cluster, or whose flags name its members and certificates.
 
+mod autoscaler_flags;
 mod backup_flags;
 mod flags;
 mod options;
@@ -17,7 +18,7 @@ use kontiki_node::{
 };
 
 pub use self::flags::Arguments;
-use self::{backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
+use self::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
 use super::{
     controller_flags::ControllerFlags,
     node_flags::{NodeFlags, until_sigpwr},
@@ -44,6 +45,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     }
     flags.refuse::<ClusterFlags>("requires --cluster-init or --join")?;
     flags.refuse::<BackupFlags>("requires --cluster-init or --join")?;
+    flags.refuse::<AutoscalerFlags>("requires --cluster-init or --join")?;
     flags.refuse::<NodeFlags>("requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`")?;
     runtime.block_on(async {
         let cancel = super::until_signal()?;
@@ -87,6 +89,7 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
     let data_dir = std::path::absolute(data_dir).context("--data-dir")?;
     Ok(cluster::server::Options {
         backups: arguments.backups.options(&data_dir, flags)?,
+        autoscaler: arguments.autoscaler.options(flags)?,
         data_dir,
         store_dir: cluster.store_dir.as_ref().map(std::path::absolute).transpose().context("--store-dir")?,
         encryption: arguments.encryption(),

@@ -35,6 +35,7 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
             let has_store = |node: &Node| fs::read_dir(paths.store(&node.name)).is_ok_and(|mut entries| entries.next().is_some());
             if spec.server_nodes().iter().any(has_store) {
                 spec.formation = Formation::Explicit;
+                spec.validate()?;
             }
         }
     }
@@ -67,13 +68,19 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
             differences.join("; ")
         );
     }
+    let has_nodes = || stored.nodes().iter().any(|node| faults::running(paths, node).is_some());
+    if stored.max_agents.is_none() && requested.max_agents.is_some() {
+        ensure!(
+            !has_nodes() && supervisor::running(paths)?.is_none(),
+            "cluster {name} is running without --max-agents: to add that, stop it with `kontiki down --keep-data --name {name}`"
+        );
+    }
     let switches =
         |spec: &ClusterSpec| [("offline", spec.offline), ("enable-process-runtime", spec.process_runtime == Some(true))];
     let changed = switches(stored).into_iter().zip(switches(requested)).find(|(stored, requested)| stored != requested);
     if let Some(((flag, value), _)) = changed {
-        let has_nodes = stored.nodes().iter().any(|node| faults::running(paths, node).is_some());
         ensure!(
-            !has_nodes && supervisor::running(paths)?.is_none(),
+            !has_nodes() && supervisor::running(paths)?.is_none(),
             "cluster {name} is running with --{flag}={value}: to change that, stop it with \
              `kontiki down --keep-data --name {name}`"
         );

@@ -54,6 +54,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
     }
+    if spec.max_agents.is_some() {
+        settings["autoscaler-socket"] = json!(paths.autoscaler_socket(&node.name));
+    }
     merged(merged(settings, identity), json!(spec.settings.server_flags))
 }
 

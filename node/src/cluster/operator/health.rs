@@ -38,6 +38,12 @@ impl Cluster {
         let read = async { Ok(Machines { nodes: self.nodes().await?, certificates: self.certificates().await? }) };
         Ok(Observed { members, machines: tokio::time::timeout(READ_DEADLINE, read).await.context("timed out").flatten() })
     }
+
+    /// A line for each of the autoscaler's node groups, and its problems.
+    pub async fn node_groups(&self) -> (Vec<String>, Vec<String>) {
+        let status = tokio::time::timeout(READ_DEADLINE, kontiki_autoscaler::status(&self.client)).await.context("timed out");
+        status.flatten().unwrap_or_else(|error| (Vec::new(), vec![format!("cannot read the node groups: {error:#}")]))
+    }
 }
 
 /// The member that considers itself the leader.

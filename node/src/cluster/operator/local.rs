@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::Path};
 use anyhow::Result;
 use async_trait::async_trait;
 use kontiki_api::resources::{NODES, PODS};
-use kontiki_client::{DeleteOptions, Error, ListParams};
+use kontiki_client::{Client, DeleteOptions, Error, ListParams};
 use kontiki_deploy::{local::join::Operator, spec};
 use serde_json::Value;
 
@@ -33,20 +33,24 @@ impl Operator for LocalOperator {
     }
 
     async fn release_name(&self, kubeconfig: &Path, name: &str) -> Result<()> {
-        let client = Cluster::open(Some(kubeconfig))?.client;
-        let gone = |result: Result<(), Error>| result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) });
-        gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
-        // The pod garbage collector would wait most of a minute, and a new node of this name would run them meanwhile.
-        let on_node = ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
-        let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
-        for pod in client.list::<Value>(PODS, "", &on_node).await?.items {
-            let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
-            gone(client.delete(PODS, namespace, name, &at_once).await)?;
-        }
-        records::delete::<NodeRecord>(&client, name).await.map(drop)
+        release_name(&Cluster::open(Some(kubeconfig))?.client, name).await
     }
 
     fn known_servers(&self, state_directory: &Path) -> Result<Vec<IpAddr>> {
         Ok(State::read(state_directory)?.map(|state| state.servers).unwrap_or_default())
     }
+}
+
+/// Deletes the Node and the pods of a machine that is gone, and frees its name.
+pub(in crate::cluster) async fn release_name(client: &Client, name: &str) -> Result<()> {
+    let gone = |result: Result<(), Error>| result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) });
+    gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
+    // The pod garbage collector would wait most of a minute, and a new node of this name would run them meanwhile.
+    let on_node = ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
+    let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    for pod in client.list::<Value>(PODS, "", &on_node).await?.items {
+        let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
+        gone(client.delete(PODS, namespace, name, &at_once).await)?;
+    }
+    records::delete::<NodeRecord>(client, name).await.map(drop)
 }

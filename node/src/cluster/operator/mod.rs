@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 pub(super) use self::connection::kubeconfig_text;
 pub use self::connection::{ADMIN_KUBECONFIG, Cluster, find_kubeconfig};
-pub use super::records::{NodeRecord, TokenRecord};
+pub use super::records::{NodeRecord, OneTime, TokenRecord};
 use super::{
     protocol::{self, Info, Member, Role},
     records::{self, Rotation},
@@ -29,12 +29,18 @@ use super::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn create_token(client: &Client, ca: &str, role: Role, ttl: Option<Duration>) -> Result<Token> {
+pub(super) async fn create_token(
+    client: &Client,
+    ca: &str,
+    role: Role,
+    ttl: Option<Duration>,
+    one_time: Option<OneTime>,
+) -> Result<Token> {
     let token = Token::generate(ca)?;
     let expires = ttl.map(|ttl| Timestamp::now().checked_add(ttl)).transpose().context("--ttl is too long")?;
     // An agent's token seals nothing.
     let seal_key = if role == Role::Server { token.seal_key() } else { String::new() };
-    let record = TokenRecord { id: token.id(), role, expires, proof_hash: token::hash(&token.proof()), seal_key };
+    let record = TokenRecord { id: token.id(), role, expires, one_time, proof_hash: token::hash(&token.proof()), seal_key };
     records::put(client, &record, None).await?;
     Ok(token)
 }
@@ -52,7 +58,12 @@ impl Cluster {
 
     /// Creates a join token, which expires after `ttl` if there is one.
     pub async fn create_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
-        create_token(&self.client, &self.info().await?.ca, role, ttl).await
+        create_token(&self.client, &self.info().await?.ca, role, ttl, None).await
+    }
+
+    /// The same for a token with which only one machine can join.
+    pub async fn create_one_time_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
+        create_token(&self.client, &self.info().await?.ca, role, ttl, Some(OneTime::default())).await
     }
 
     /// The join tokens, expired ones included.

@@ -18,8 +18,9 @@ impl Routes {
     pub(super) async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
         let JoinRequest { role, node, .. } = &request;
         let (client, server, now) = (&self.running.client, &self.running.server, Timestamp::now());
-        let token = self.authenticate(&request).await?;
+        let (mut token, token_version) = self.authenticate(&request).await?;
         admission::check_token(&token, *role, now).map_err(denied)?;
+        let used = token.one_time.as_ref().map(|one_time| admission::use_once(one_time, node)).transpose().map_err(denied)?;
         let settings = server.settings();
         settings.check(&request.settings).map_err(denied)?;
         machine::check_name(&node.name).map_err(denied)?;
@@ -46,6 +47,11 @@ impl Routes {
             let sealed = keys::export(&server.options.pki()).and_then(|keys| token::seal(&token.seal_key, keys));
             response.sealed_keys = Some(sealed.map_err(unavailable)?);
         }
+        if used != token.one_time {
+            // Of two machines that use a one-time token at once, the second fails here and is denied when it retries.
+            token.one_time = used;
+            records::put(client, &token, Some(&token_version)).await.map_err(unavailable)?;
+        }
         // Of two machines that ask for one name at once, the second fails here and is denied when it retries.
         records::put(client, &record, stored.as_ref().map(|(_, version)| version.as_str())).await.map_err(unavailable)?;
         tracing::info!(name = %node.name, %role, address = %record.address, token = %token.id, "accepted a joining machine");
@@ -64,14 +70,15 @@ impl Routes {
         Ok(issued)
     }
 
+    /// Returns the token and its resourceVersion.
     /// Hashes are compared, so the comparison's timing reveals nothing about the proof.
-    async fn authenticate(&self, request: &JoinRequest) -> Result<TokenRecord, Status> {
+    async fn authenticate(&self, request: &JoinRequest) -> Result<(TokenRecord, String), Status> {
         let invalid = || denied("the token is wrong or was deleted; create one with `kontiki token create`");
         if request.token_id.len() != 8 || hex::decode(&request.token_id).is_err() {
             return Err(invalid());
         }
         let stored = records::get::<TokenRecord>(&self.running.client, &request.token_id).await.map_err(unavailable)?;
-        stored.map(|(token, _)| token).filter(|token| token.proof_hash == token::hash(&request.proof)).ok_or_else(invalid)
+        stored.filter(|(token, _)| token.proof_hash == token::hash(&request.proof)).ok_or_else(invalid)
     }
 
     fn check_addresses(&self, node: &NodeIdentity, role: Role) -> Result<(), Status> {

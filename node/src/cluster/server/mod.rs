@@ -29,7 +29,7 @@ pub(super) use self::membership::check_epoch;
 pub use self::{enrollment::enroll, reset::reset};
 use super::{
     agent::Identity,
-    backup,
+    autoscaler, backup,
     certificates::Validity,
     encryption,
     join_client::Join,
@@ -77,6 +77,8 @@ pub struct Options {
     pub certificate_lifetime: Duration,
     /// Where and when this server takes backups.
     pub backups: backup::Options,
+    /// The cluster autoscaler, if this server runs one.
+    pub autoscaler: Option<autoscaler::Options>,
     /// Where the admin kubeconfig is written.
     pub kubeconfig: PathBuf,
     /// The store's client port.

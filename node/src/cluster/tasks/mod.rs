@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    encryption,
+    autoscaler, encryption,
     server::{Created, Running, check_epoch},
     sleep_with_jitter,
 };
@@ -48,6 +48,10 @@ pub(super) async fn run(
         tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
         tasks.spawn(backups::run(Arc::clone(&running)));
         tasks.spawn(manifests::run(Arc::clone(&running)));
+        if let Some(options) = &running.server.options.autoscaler {
+            // Not in `tasks`, which are aborted: it releases its Lease when it is cancelled.
+            tokio::spawn(autoscaler::run(&running, options, cancel.clone()));
+        }
         if settings.load_balancer {
             tasks.spawn(load_balancer::run(Arc::clone(&running), cancel.clone()));
         }

@@ -93,7 +93,7 @@ async fn complete_cluster(running: &Running) -> Result<Created> {
         _ => {}
     }
     let ca = running.server.ca_certificate()?;
-    let create = |role| operator::create_token(&running.client, &ca, role, Some(FIRST_TOKENS_TTL));
+    let create = |role| operator::create_token(&running.client, &ca, role, Some(FIRST_TOKENS_TTL), None);
     let created = Created {
         url: running.server.url(),
         server_token: create(Role::Server).await?,

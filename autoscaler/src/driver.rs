@@ -1,0 +1,117 @@
+//! The leader's loop: applies watch events, plans, stores the new state, and only then carries out the plan.
+
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Result;
+use jiff::Timestamp;
+use kontiki_api::resources::DAEMON_SETS;
+use kontiki_client::reflector::{Reflector, ReflectorOptions};
+use kontiki_scheduler::{model::Node, simulation::Watcher};
+use tokio::{sync::Notify, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Options,
+    executor::Executor,
+    metrics::{self, Count},
+    plan::{DaemonSet, Input, Planner},
+    storage::Stored,
+};
+
+/// How long events are collected before a pass, so that the pods of one scale-up are planned together.
+const BATCH_WINDOW: Duration = Duration::from_millis(100);
+/// The pause after a pass is at least this multiple of its duration, which bounds the CPU time in a large cluster.
+const PAUSE_FACTOR: u32 = 4;
+/// The longest time between two passes; deadlines are noticed this late.
+const TICK: Duration = Duration::from_secs(1);
+
+pub async fn lead(options: Options, leading: CancellationToken) {
+    if let Some(Err(error)) = leading.run_until_cancelled(Box::pin(run(&options, &leading))).await {
+        tracing::error!("the cluster autoscaler failed: {error:#}");
+        leading.run_until_cancelled(tokio::time::sleep(options.settings.scan_interval)).await;
+    }
+    metrics::clear();
+}
+
+async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
+    let (client, changed) = (&options.client, Arc::new(Notify::new()));
+    let watcher = Watcher::start(client, &changed, leading);
+    let daemon_sets =
+        Reflector::<DaemonSet>::start(client.clone(), DAEMON_SETS, ReflectorOptions::default(), |_| {}, leading.clone());
+    let mut stored = loop {
+        match Stored::load(client).await {
+            Ok(stored) => break stored,
+            Err(error) => back_off(&error).await,
+        }
+    };
+    tokio::join!(watcher.synced(), daemon_sets.synced());
+    let mut executor = Executor::new(options, leading);
+    let mut engine = Box::new((watcher, Planner::new(options.settings)));
+    loop {
+        let started = Instant::now();
+        let (mut state, daemon_sets) = (stored.state.clone(), daemon_sets.list());
+        let (groups, results, running) = (executor.groups(), executor.take_results(), executor.running());
+        let are_groups_outdated = executor.are_groups_outdated;
+        // A simulation of thousands of pods must not occupy a thread of the API server.
+        let planned = tokio::task::spawn_blocking(move || {
+            let (watcher, planner) = &mut *engine;
+            let (cluster, pods) = watcher.update();
+            let nodes: Vec<Arc<Node>> = cluster.nodes().map(|(_, info)| Arc::clone(&info.node)).collect();
+            let plan = groups.map(|groups| {
+                let groups = groups.as_ref().as_deref().map_err(String::as_str);
+                let (now, jitter) = (Timestamp::now(), rand::random_range(0.9..1.1));
+                let input = Input {
+                    groups,
+                    are_groups_outdated,
+                    pods: &pods,
+                    daemon_sets: &daemon_sets,
+                    results: &results,
+                    running: &running,
+                    now,
+                    jitter,
+                };
+                planner.plan(&input, cluster, &mut state)
+            });
+            (engine, state, nodes, plan)
+        });
+        let (returned, state, nodes, plan) = planned.await?;
+        engine = returned;
+        let took = started.elapsed();
+        if let Some(plan) = plan {
+            let is_stored = loop {
+                match stored.save(client, &state).await {
+                    Ok(is_stored) => break is_stored,
+                    Err(error) => back_off(&error).await,
+                }
+            };
+            if is_stored {
+                metrics::record(&state, &plan.statistics, took);
+                plan.actions.into_iter().for_each(|action| executor.start(action));
+            }
+        }
+        executor.poll_provider(fingerprint(&nodes), nodes);
+        tokio::select! {
+            () = changed.notified() => {}
+            () = executor.finished() => {}
+            () = tokio::time::sleep(TICK.min(options.settings.scan_interval)) => {}
+        }
+        tokio::time::sleep(BATCH_WINDOW.max(took * PAUSE_FACTOR)).await;
+    }
+}
+
+async fn back_off(error: &anyhow::Error) {
+    tracing::warn!("cannot read or write the cluster autoscaler's state: {error:#}");
+    metrics::count(Count::ApiError);
+    tokio::time::sleep(TICK.mul_f64(rand::random_range(1.0..3.0))).await;
+}
+
+/// Changes with anything that may change the group of a node.
+fn fingerprint(nodes: &[Arc<Node>]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    nodes.iter().for_each(|node| (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher));
+    hasher.finish()
+}

@@ -1,0 +1,234 @@
+//! Carries out the actions of a plan in background tasks, and polls the provider. A provider that hangs never blocks the loop.
+//!
+//! A provider's call outlives the leadership that started it, up to its deadline: interrupting it could leave half a machine.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use kontiki_api::resources::{NODES, PODS};
+use kontiki_client::{
+    Client, Patch,
+    events::{EventType, Recorder},
+};
+use kontiki_scheduler::model::{Node, Pod};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    COMPONENT, Options,
+    metrics::{self, Count},
+    plan::{Action, CallResult, TO_BE_DELETED},
+    provider::Group,
+};
+
+/// Deadline for listing the groups.
+const POLL_DEADLINE: Duration = Duration::from_secs(60);
+/// Deadline of an eviction, whose request the client repeats while a PodDisruptionBudget forbids it.
+const EVICTION_DEADLINE: Duration = Duration::from_secs(5);
+/// Pause before the same API request is sent again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The provider's groups, or why they cannot be listed.
+pub type Groups = Arc<Result<Vec<Group>, String>>;
+
+enum Finished {
+    Polled(Result<Vec<Group>>),
+    Called(CallResult),
+}
+
+pub struct Executor {
+    options: Options,
+    recorder: Recorder,
+    tasks: FuturesUnordered<BoxFuture<'static, Finished>>,
+    /// API requests that are running or were just sent, by action and object.
+    requests: HashMap<(&'static str, String), tokio::task::JoinHandle<()>>,
+    /// IDs of the machines with a call in progress.
+    running: BTreeSet<String>,
+    results: Vec<CallResult>,
+    groups: Option<Groups>,
+    /// Whether a call has finished since the poll of `groups` began.
+    pub are_groups_outdated: bool,
+    is_polling: bool,
+    /// When the last poll began, and the fingerprint of the nodes then. Absent if a call has finished since.
+    last_poll: Option<(Instant, u64)>,
+}
+
+impl Executor {
+    pub fn new(options: &Options, leading: &CancellationToken) -> Self {
+        Self {
+            recorder: Recorder::start(options.client.clone(), COMPONENT, "", leading.clone()),
+            options: options.clone(),
+            tasks: FuturesUnordered::new(),
+            requests: HashMap::new(),
+            running: BTreeSet::new(),
+            results: Vec::new(),
+            groups: None,
+            are_groups_outdated: false,
+            is_polling: false,
+            last_poll: None,
+        }
+    }
+
+    /// Absent until the first poll has finished.
+    pub fn groups(&self) -> Option<Groups> {
+        self.groups.clone()
+    }
+
+    pub fn running(&self) -> BTreeSet<String> {
+        self.running.clone()
+    }
+
+    pub fn take_results(&mut self) -> Vec<CallResult> {
+        std::mem::take(&mut self.results)
+    }
+
+    /// Waits until a call or a poll has finished, and records it.
+    pub async fn finished(&mut self) {
+        match self.tasks.next().await {
+            Some(finished) => self.record(finished),
+            None => std::future::pending().await,
+        }
+        while let Some(Some(finished)) = self.tasks.next().now_or_never() {
+            self.record(finished);
+        }
+    }
+
+    fn record(&mut self, finished: Finished) {
+        match finished {
+            Finished::Polled(groups) => {
+                if groups.is_err() {
+                    metrics::count(Count::ProviderError);
+                }
+                self.groups = Some(Arc::new(groups.map_err(|error| format!("cannot list the node groups: {error:#}"))));
+                (self.is_polling, self.are_groups_outdated) = (false, self.last_poll.is_none());
+            }
+            Finished::Called(result) => {
+                self.running.retain(|id| !result.machines.contains(id));
+                self.results.push(result);
+                (self.last_poll, self.are_groups_outdated) = (None, true);
+            }
+        }
+    }
+
+    /// Lists the groups if the scan interval has passed, the nodes have changed or a call has finished.
+    pub fn poll_provider(&mut self, fingerprint: u64, nodes: Vec<Arc<Node>>) {
+        let Options { provider, settings, .. } = self.options.clone();
+        let is_due = self.last_poll.is_none_or(|(at, last)| last != fingerprint || at.elapsed() >= settings.scan_interval);
+        if is_due && !self.is_polling {
+            (self.is_polling, self.last_poll) = (true, Some((Instant::now(), fingerprint)));
+            let groups = spawn(POLL_DEADLINE, async move { provider.groups(&nodes, &settings.group).await });
+            self.tasks.push(groups.map(Finished::Polled).boxed());
+        }
+    }
+
+    pub fn start(&mut self, action: Action) {
+        let (client, provider) = (self.options.client.clone(), Arc::clone(&self.options.provider));
+        match action {
+            Action::Create { group, machines } => {
+                let (name, deadline, ids) = (group.name.clone(), group.settings.provision_time, machines.clone());
+                self.call(name, machines, true, spawn(deadline, async move { provider.create(&group, &ids).await }));
+            }
+            Action::Delete { group, removal } => {
+                let (name, deadline, ids) = (group.name.clone(), group.settings.provision_time, vec![removal.id.clone()]);
+                self.call(name, ids, false, spawn(deadline, async move { provider.delete(&group, &removal).await }));
+            }
+            Action::Label { node, labels } => self.request("label", node.clone(), async move {
+                let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
+                Ok(client.patch::<Value>(NODES, "", &node, None, patch).await.map(drop)?)
+            }),
+            Action::Cordon { node } => self.request("cordon", node.clone(), set_draining(client, node, true, true)),
+            Action::Restore { node, cordoned } => {
+                self.request("uncordon", node.clone(), set_draining(client, node, false, cordoned));
+            }
+            Action::Evict(pod) => self.request("evict", pod.metadata.uid.clone(), evict(client, pod)),
+            Action::Event { object, type_, reason, message } => {
+                if type_ == EventType::Warning {
+                    tracing::warn!(object = object.name, reason, "{message}");
+                } else if object.kind != "Pod" {
+                    tracing::info!(object = object.name, reason, "{message}");
+                }
+                self.recorder.event(&object, type_, reason, message);
+            }
+            Action::Count(count) => metrics::count(count),
+        }
+    }
+
+    fn call(&mut self, group: String, machines: Vec<String>, is_creation: bool, call: BoxFuture<'static, Result<()>>) {
+        self.running.extend(machines.iter().cloned());
+        let finished = move |result: Result<()>| {
+            Finished::Called(CallResult { group, machines, is_creation, error: result.err().map(|error| format!("{error:#}")) })
+        };
+        self.tasks.push(call.map(finished).boxed());
+    }
+
+    /// Sends an API request unless the same one is under way. Each plan repeats it until the watch shows its effect.
+    fn request(&mut self, verb: &'static str, object: String, request: impl Future<Output = Result<()>> + Send + 'static) {
+        self.requests.retain(|_, task| !task.is_finished());
+        self.requests.entry((verb, object.clone())).or_insert_with(|| {
+            tokio::spawn(async move {
+                if let Err(error) = request.await {
+                    tracing::warn!("the cluster autoscaler cannot {verb} {object}: {error:#}");
+                    metrics::count(Count::ApiError);
+                }
+                tokio::time::sleep(REPEAT_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+            })
+        });
+    }
+}
+
+/// Runs a provider's call in a task of its own, with a deadline.
+fn spawn<T: Send + 'static>(
+    deadline: Duration,
+    call: impl Future<Output = Result<T>> + Send + 'static,
+) -> BoxFuture<'static, Result<T>> {
+    let task = tokio::spawn(tokio::time::timeout(deadline, call));
+    Box::pin(async move {
+        task.await.context("the provider panicked")?.map_err(|_| anyhow!("the provider did not finish within {deadline:?}"))?
+    })
+}
+
+/// Adds or removes the deletion taint, and sets `spec.unschedulable`.
+async fn set_draining(client: Client, name: String, is_draining: bool, is_cordoned: bool) -> Result<()> {
+    let node: Value = client.get(NODES, "", &name).await?;
+    let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    taints.retain(|taint| taint["key"] != TO_BE_DELETED);
+    if is_draining {
+        taints.push(
+            json!({ "key": TO_BE_DELETED, "value": jiff::Timestamp::now().as_second().to_string(), "effect": "NoSchedule" }),
+        );
+    }
+    let patch = json!({
+        "metadata": { "resourceVersion": node["metadata"]["resourceVersion"] },
+        "spec": { "taints": taints, "unschedulable": is_cordoned },
+    });
+    match client.patch::<Value>(NODES, "", &name, None, Patch::Merge(patch)).await {
+        Err(error) if !error.is_conflict() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// A refusal by a PodDisruptionBudget is no error: the next plan tries again.
+async fn evict(client: Client, pod: Arc<Pod>) -> Result<()> {
+    let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
+    let eviction = json!({
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": { "name": name, "namespace": namespace },
+        "deleteOptions": { "preconditions": { "uid": pod.metadata.uid } },
+    });
+    let request = client.create_subresource::<Value>(PODS, namespace, name, "eviction", &eviction);
+    match tokio::time::timeout(EVICTION_DEADLINE, request).await {
+        Ok(Ok(_)) => metrics::count(Count::Evicted),
+        Ok(Err(error)) if error.status().is_none_or(|status| !matches!(status.code, 404 | 409 | 429)) => {
+            return Err(error).with_context(|| format!("pod {namespace}/{name}"));
+        }
+        _ => {}
+    }
+    Ok(())
+}

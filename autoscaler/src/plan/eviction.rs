@@ -1,0 +1,79 @@
+//! Which pods and annotations keep a node, by the rules of the Kubernetes cluster autoscaler.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kontiki_scheduler::{
+    cluster::Cluster,
+    model::{Node, Pod},
+};
+
+use super::EXPENDABLE_BELOW;
+use crate::state::has_elapsed;
+
+const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
+const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+const SAFE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// How long after the end of its grace period a terminating pod still delays the removal of its node.
+const TERMINATION_SLACK: Duration = Duration::from_secs(30);
+
+/// Whether a pod belongs to its node and ends with it: that of a DaemonSet, or the mirror of a static pod.
+pub fn belongs_to_node(pod: &Pod) -> bool {
+    pod.metadata.controller().is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
+}
+
+/// Whether a pod needs another node when its own is removed.
+pub fn must_move(pod: &Pod) -> bool {
+    !belongs_to_node(pod) && pod.metadata.deletion_timestamp.is_none() && pod.spec.priority >= EXPENDABLE_BELOW
+}
+
+/// Whether a drain waits for a pod. A node that is not Ready never confirms that a pod has terminated.
+pub fn delays_removal(pod: &Pod, node: &Node, now: Timestamp) -> bool {
+    let is_overdue = |deadline| !node.status.is_ready || has_elapsed(deadline, TERMINATION_SLACK, now);
+    !belongs_to_node(pod) && !pod.metadata.deletion_timestamp.is_some_and(is_overdue)
+}
+
+/// Why a node must stay, whatever its pods.
+pub fn node_blocker(node: &Node) -> Option<String> {
+    if node.metadata.annotations.get(SCALE_DOWN_DISABLED).is_some_and(|value| value == "true") {
+        return Some(format!("it has the annotation {SCALE_DOWN_DISABLED}"));
+    }
+    node.metadata.labels.contains_key(CONTROL_PLANE).then(|| "it is a control-plane node".to_owned())
+}
+
+fn safe_to_evict(pod: &Pod) -> Option<bool> {
+    pod.metadata.annotations.get(SAFE_TO_EVICT)?.parse().ok()
+}
+
+fn blocked_by(pod: &Pod, reason: &str) -> Option<String> {
+    Some(format!("pod {}/{} {reason}", pod.metadata.namespace, pod.metadata.name))
+}
+
+/// Why a pod must not be evicted, by its own fields.
+pub fn pod_blocker(pod: &Pod) -> Option<String> {
+    let safe_volumes = pod.metadata.annotations.get(SAFE_VOLUMES).map_or("", String::as_str);
+    let is_safe = |volume: &str| safe_volumes.split(',').any(|safe| safe.trim() == volume);
+    match safe_to_evict(pod) {
+        _ if !must_move(pod) => None,
+        Some(true) => None,
+        Some(false) => blocked_by(pod, &format!("has the annotation {SAFE_TO_EVICT}=false")),
+        None if pod.metadata.controller().is_none() => blocked_by(pod, "has no controller"),
+        None => {
+            let volume = pod.spec.local_volumes.iter().find(|volume| !is_safe(volume))?;
+            blocked_by(pod, &format!("has local storage in the volume {volume}"))
+        }
+    }
+}
+
+/// Why PodDisruptionBudgets keep a drain from starting. Once it has started, the eviction API enforces them.
+pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
+    let namespace = &pod.metadata.namespace;
+    let of_namespace = cluster.budgets.range((namespace.clone(), String::new())..).take_while(|(key, _)| key.0 == *namespace);
+    let budgets: Vec<_> = of_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
+    if let Some(budget) = budgets.iter().find(|budget| budget.allowed < 1) {
+        return blocked_by(pod, &format!("is protected by the PodDisruptionBudget {}", budget.metadata.name));
+    }
+    let is_unprotected = namespace == "kube-system" && budgets.is_empty() && safe_to_evict(pod) != Some(true);
+    blocked_by(pod, "is a system pod without a PodDisruptionBudget").filter(|_| is_unprotected)
+}

@@ -1,0 +1,63 @@
+//! Places pods in a simulation, first fit in decreasing order of size.
+//!
+//! The order of pods and of nodes is fixed, so the pods for which one pass requests nodes fit those nodes in the next pass.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use kontiki_scheduler::{model::Pod, simulation::Simulation};
+
+use super::{EXPENDABLE_BELOW, template::is_simulated};
+
+/// The pods for which the scheduler found no node, in the order in which they are placed.
+pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    let is_unschedulable = |pod: &&Arc<Pod>| {
+        pod.spec.node_name.is_empty()
+            && pod.metadata.deletion_timestamp.is_none()
+            && !pod.has_ended()
+            && pod.spec.priority >= EXPENDABLE_BELOW
+            && pod.condition("PodScheduled").is_some_and(|scheduled| scheduled.reason == "Unschedulable")
+    };
+    sorted(pods.iter().filter(is_unschedulable).cloned().collect())
+}
+
+pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+    let rank = |pod: &Pod| Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory));
+    pods.sort_by(|a, b| (rank(a), &a.metadata.uid).cmp(&(rank(b), &b.metadata.uid)));
+    pods
+}
+
+/// Places a pod on the first node that passes the scheduler's filters, real nodes first, and returns that node. The error is
+/// why the node `explain` was rejected.
+pub fn place(simulation: &mut Simulation<'_>, pod: &Arc<Pod>, explain: &str) -> Result<String, String> {
+    let mut unbound = Arc::clone(pod);
+    if !pod.spec.node_name.is_empty() {
+        Arc::make_mut(&mut unbound).spec.node_name.clear();
+    }
+    let filtered = simulation.filter(&unbound).map_err(|rejection| rejection.reasons.join(", "))?;
+    let first = filtered.feasible.iter().map(|info| info.name()).min_by_key(|name| (is_simulated(name), *name));
+    let Some(node) = first.map(str::to_owned) else {
+        let rejection = filtered.rejected.iter().find(|(info, _)| info.name() == explain);
+        return Err(rejection.map_or_else(|| "the pod names other nodes".to_owned(), |(_, why)| why.reasons.join(", ")));
+    };
+    simulation.place(unbound, &node, Some(pod));
+    Ok(node)
+}
+
+/// Places pending pods on the nodes that the simulation has, and returns those that fit nowhere.
+pub fn place_pending(simulation: &mut Simulation<'_>, pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    // A nominated pod waits for preemption victims to terminate, and needs no new node.
+    let (nominated, others): (Vec<_>, Vec<_>) =
+        pods.iter().partition(|pod| simulation.cluster().node(&pod.status.nominated_node_name).is_some());
+    for pod in nominated {
+        simulation.place(Arc::clone(pod), &pod.status.nominated_node_name, None);
+    }
+    let mut rejected_shapes = std::collections::HashSet::new();
+    let mut fits = |pod: &Arc<Pod>| {
+        let fits = !rejected_shapes.contains(&pod.shape) && place(simulation, pod, "").is_ok();
+        if !fits {
+            rejected_shapes.insert(pod.shape);
+        }
+        fits
+    };
+    others.into_iter().filter(|pod| !fits(pod)).cloned().collect()
+}

@@ -1,0 +1,151 @@
+//! Finds unneeded nodes, and starts to drain those that have been unneeded for long enough.
+//!
+//! A node is unneeded if it is underused and all its pods may be evicted and fit elsewhere. The removals are simulated one on top
+//! of the other, so two nodes never count on each other's capacity.
+
+use std::{collections::HashMap, sync::Arc};
+
+use kontiki_client::events::EventType;
+use kontiki_scheduler::{
+    model::{Node, Pod, requests::Requests},
+    simulation::Simulation,
+};
+
+use super::{Action, Pass, eviction, placement};
+use crate::{
+    GroupSettings,
+    provider::Group,
+    state::{GroupState, Machine, Phase, RemovalReason, State, has_elapsed},
+};
+
+/// Nodes that are removed at the same time. Only one of them may have pods to evict.
+const REMOVALS_MAX: usize = 10;
+
+struct Candidate<'a> {
+    group: &'a Group,
+    node: Arc<Node>,
+    utilization: f64,
+}
+
+impl Pass<'_> {
+    pub(super) fn scale_down(
+        &mut self,
+        groups: &[Group],
+        pending: &[Arc<Pod>],
+        simulation: &mut Simulation<'_>,
+        state: &mut State,
+    ) {
+        let now = self.input.now;
+        let leaving: Vec<&Machine> =
+            state.groups.values().flat_map(|group| &group.machines).filter(|machine| machine.is_leaving()).collect();
+        let evicts =
+            |machine: &&Machine| matches!(machine.phase, Phase::Draining { reason, .. } if reason != RemovalReason::Empty);
+        // A deletion that keeps failing must not stop all others.
+        let is_active = |machine: &&&Machine| !matches!(&machine.phase, Phase::Deleting { backoff, .. } if backoff.failures > 0);
+        let (mut removals, mut is_evicting) = (leaving.iter().filter(is_active).count(), leaving.iter().any(evicts));
+        for name in leaving.iter().filter_map(|machine| machine.node.as_ref()) {
+            // Pods that fit nowhere become pending and add a node.
+            drop(move_pods(simulation, name));
+        }
+        placement::place_pending(simulation, pending);
+
+        let mut candidates = self.candidates(groups, simulation, state);
+        // Nodes that were already unneeded go first, so that the choice is stable.
+        let since = |candidate: &Candidate<'_>| self.planner.unneeded.get(&candidate.node.metadata.uid).copied().unwrap_or(now);
+        candidates.sort_by(|a, b| since(a).cmp(&since(b)).then(a.utilization.total_cmp(&b.utilization)));
+        let mut spare: HashMap<&str, usize> = HashMap::new();
+        let previous = std::mem::take(&mut self.planner.unneeded);
+        for Candidate { group, node, utilization } in candidates {
+            let (name, uid) = (&node.metadata.name, &node.metadata.uid);
+            let state = state.groups.entry(group.name.clone()).or_default();
+            let spare = spare.entry(&group.name).or_insert_with(|| spare_nodes(group, state));
+            let at_minimum = (*spare == 0).then(|| format!("group {} is at its minimum size", group.name));
+            let checkpoint = simulation.checkpoint();
+            if let Some(reason) = self.blocker(&node, simulation).or(at_minimum).or_else(|| move_pods(simulation, name).err()) {
+                simulation.roll_back(checkpoint);
+                self.explain("Node", &node.metadata, "NoScaleDown", format!("node is underused, but is kept: {reason}"));
+                continue;
+            }
+            *spare -= 1;
+            let since = previous.get(uid).copied().unwrap_or(now);
+            let has_pods = self.pods_on(name).any(|pod| eviction::delays_removal(pod, &node, now));
+            let (wait, reason) = match (node.status.is_ready, has_pods) {
+                (false, _) => (group.settings.unready_time, RemovalReason::Unready),
+                (true, true) => (group.settings.unneeded_time, RemovalReason::Underutilized),
+                (true, false) => (group.settings.unneeded_time, RemovalReason::Empty),
+            };
+            let is_settled = state.last_scale_up.is_none_or(|last| has_elapsed(last, self.planner.settings.delay_after_add, now));
+            if !has_elapsed(since, wait, now) || !is_settled || removals >= REMOVALS_MAX || (has_pods && is_evicting) {
+                self.planner.unneeded.insert(uid.clone(), since);
+                continue;
+            }
+            (removals, is_evicting) = (removals + 1, is_evicting || has_pods);
+            let phase = Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason };
+            state.machines.push(Machine { id: name.clone(), node: Some(name.clone()), since: now, phase });
+            let message =
+                format!("removing the node: {:.0}% of it is requested, and its pods fit elsewhere", utilization * 100.0);
+            self.event("Node", &node.metadata, EventType::Normal, "ScaleDown", message);
+            self.actions.push(Action::Cordon { node: name.clone() });
+        }
+    }
+
+    fn pods_on(&self, node: &str) -> impl Iterator<Item = &Arc<Pod>> {
+        self.pods_by_node.get(node).into_iter().flatten().copied()
+    }
+
+    /// The underused and the unready nodes of all groups.
+    fn candidates<'g>(&self, groups: &'g [Group], simulation: &Simulation<'_>, state: &State) -> Vec<Candidate<'g>> {
+        let mut candidates = Vec::new();
+        for group in groups.iter().filter(|group| group.problem.is_none()) {
+            let Some(state) = state.groups.get(&group.name) else { continue };
+            let names = state.nodes.iter().filter(|name| !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none());
+            for info in names.filter_map(|name| simulation.cluster().node(name)) {
+                let (utilization, threshold) = utilization(&info.node, self.pods_on(info.name()), &group.settings);
+                if utilization < threshold || !info.node.status.is_ready {
+                    candidates.push(Candidate { group, node: Arc::clone(&info.node), utilization });
+                }
+            }
+        }
+        candidates
+    }
+
+    fn blocker(&self, node: &Node, simulation: &Simulation<'_>) -> Option<String> {
+        let of_pod = |pod: &Arc<Pod>| eviction::pod_blocker(pod).or_else(|| eviction::budget_blocker(pod, simulation.cluster()));
+        let pods = self.pods_on(&node.metadata.name).filter(|pod| eviction::must_move(pod));
+        // The smallest reason is the same in every pass.
+        eviction::node_blocker(node).or_else(|| pods.filter_map(of_pod).min())
+    }
+}
+
+/// How many nodes a group has above its minimum. Machines that are starting may still fail, and do not count.
+fn spare_nodes(group: &Group, state: &GroupState) -> usize {
+    let starting = state.machines.iter().filter(|machine| machine.is_starting()).count();
+    state.remaining_size().saturating_sub(starting + group.min_size)
+}
+
+/// The requested fraction of a node, and the threshold that applies to it.
+fn utilization<'p>(node: &Node, pods: impl Iterator<Item = &'p Arc<Pod>>, settings: &GroupSettings) -> (f64, f64) {
+    let mut requested = Requests::default();
+    let is_ignored = |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::belongs_to_node(pod);
+    pods.filter(|pod| !is_ignored(pod)).for_each(|pod| requested.add(&pod.spec.requests));
+    let all = &node.status.allocatable.amounts;
+    let fraction = |requested: i64, all: i64| requested as f64 / all.max(1) as f64;
+    match all.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
+        Some((resource, gpus)) => (fraction(requested.other(resource), *gpus), settings.gpu_utilization_threshold),
+        None => {
+            let (cpu, memory) = (fraction(requested.milli_cpu, all.milli_cpu), fraction(requested.memory, all.memory));
+            (cpu.max(memory), settings.utilization_threshold)
+        }
+    }
+}
+
+/// Removes a node from the simulation, and places its pods elsewhere. That includes the pods that were moved to it.
+fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), String> {
+    let pods = simulation.cluster().node(node).into_iter().flat_map(|info| &info.pods);
+    let pods = placement::sorted(pods.filter(|pod| eviction::must_move(pod)).cloned().collect());
+    simulation.remove_node(node);
+    pods.iter().try_for_each(|pod| match placement::place(simulation, pod, "") {
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!("pod {}/{} fits on no other node", pod.metadata.namespace, pod.metadata.name)),
+    })
+}

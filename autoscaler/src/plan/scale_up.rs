@@ -1,0 +1,190 @@
+//! Requests nodes for groups below their minimum, and for pods that fit neither an existing nor a starting node.
+//!
+//! Of the groups that would help, the one whose new nodes leave the least CPU and memory unused grows first.
+
+use std::{collections::HashMap, sync::Arc};
+
+use kontiki_client::events::EventType;
+use kontiki_scheduler::{
+    model::{Node, Pod, pod::Shape},
+    simulation::Simulation,
+};
+
+use super::{Action, Pass, placement};
+use crate::{
+    metrics::Count,
+    provider::Group,
+    state::{GroupState, Machine, Phase, State},
+};
+
+/// What a group could do for the pending pods.
+#[derive(Default)]
+struct Estimate {
+    nodes: usize,
+    placed: Vec<Arc<Pod>>,
+    remaining: Vec<Arc<Pod>>,
+    /// Why the remaining pods were not placed.
+    reasons: HashMap<Shape, String>,
+    /// The unused fractions of CPU and of memory, added up and averaged over the new nodes.
+    waste: f64,
+}
+
+impl Pass<'_> {
+    pub(super) fn scale_up(
+        &mut self,
+        groups: &[Group],
+        pending: &[Arc<Pod>],
+        simulation: &mut Simulation<'_>,
+        state: &mut State,
+    ) {
+        let mut templates = Vec::new();
+        for group in groups {
+            let state = state.groups.entry(group.name.clone()).or_default();
+            self.sample(group, state, simulation.cluster());
+            let template = self.template(group);
+            let lacks_template = template.is_none().then(|| "it has neither a node nor a template".to_owned());
+            state.problem = group.problem.clone().or(lacks_template);
+            let missing = group.min_size.saturating_sub(state.remaining_size());
+            self.request(group, state, missing.min(self.capacity(group, state).unwrap_or(0)));
+            templates.push(template);
+        }
+        if pending.is_empty() {
+            return;
+        }
+        let mut candidates = Vec::new();
+        for (group, template) in groups.iter().zip(&templates) {
+            let state = state.groups.entry(group.name.clone()).or_default();
+            for template in state.machines.iter().filter(|machine| machine.is_starting()).filter_map(|_| template.as_ref()) {
+                self.add_node(simulation, template);
+            }
+            candidates.push((group, template.as_ref(), self.capacity(group, state)));
+        }
+        let mut pods = placement::place_pending(simulation, pending);
+        while !pods.is_empty() {
+            let mut estimates = Vec::new();
+            for (_, template, capacity) in &candidates {
+                let checkpoint = simulation.checkpoint();
+                estimates.push(self.estimate(simulation, *template, *capacity, &pods));
+                simulation.roll_back(checkpoint);
+            }
+            let useful = estimates.iter().enumerate().filter(|(_, estimate)| estimate.nodes > 0);
+            let Some((best, _)) = useful.min_by(|(_, a), (_, b)| a.waste.total_cmp(&b.waste)) else {
+                for pod in &pods {
+                    let reason = |((group, ..), estimate): (&(&Group, _, _), &Estimate)| {
+                        Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
+                    };
+                    let reasons: Vec<String> = candidates.iter().zip(&estimates).filter_map(reason).collect();
+                    let reasons = if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
+                    self.explain("Pod", &pod.metadata, "NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reasons}"));
+                }
+                return;
+            };
+            let (group, template, capacity) = candidates[best];
+            let chosen = self.estimate(simulation, template, capacity, &pods);
+            let state = state.groups.entry(group.name.clone()).or_default();
+            let (name, size) = (&group.name, state.size());
+            let message =
+                format!("pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]", size + chosen.nodes, group.max_size);
+            for pod in &chosen.placed {
+                self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
+            }
+            self.request(group, state, chosen.nodes);
+            candidates[best].2 = self.capacity(group, state);
+            pods = chosen.remaining;
+        }
+    }
+
+    /// How many machines a group may get now; at least one, or the reason why none.
+    fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, &'static str> {
+        // The clean-up shrinks the target size to the requests that it knows of.
+        let is_cleaning_up = state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
+        match group.max_size.saturating_sub(state.size()) {
+            _ if group.problem.is_some() => Err("not supported"),
+            _ if state.backoff.is_active(self.input.now) || is_cleaning_up => Err("in backoff after failed scale-up"),
+            0 => Err("max node group size reached"),
+            free => {
+                Some(free.min(free_names(group, state).count())).filter(|free| *free > 0).ok_or("no name is free for a new node")
+            }
+        }
+    }
+
+    /// Adds up to `capacity` nodes to the simulation, as far as they let further pods be placed.
+    fn estimate(
+        &self,
+        simulation: &mut Simulation<'_>,
+        template: Option<&Node>,
+        capacity: Result<usize, &'static str>,
+        pods: &[Arc<Pod>],
+    ) -> Estimate {
+        let (mut estimate, mut added) = (Estimate::default(), Vec::new());
+        for pod in pods {
+            if estimate.reasons.contains_key(&pod.shape) {
+                estimate.remaining.push(Arc::clone(pod));
+                continue;
+            }
+            let placed = placement::place(simulation, pod, "").or_else(|_| {
+                let template = template.ok_or("no node template")?;
+                let checkpoint = simulation.checkpoint();
+                let node = self.add_node(simulation, template);
+                // That the pod would not fit is the more useful reason, so the capacity is checked second.
+                let placed = placement::place(simulation, pod, &node).and_then(|placed| match capacity {
+                    Ok(capacity) if added.len() < capacity => Ok(placed),
+                    Ok(_) => Err("max node group size reached".to_owned()),
+                    Err(reason) => Err(reason.to_owned()),
+                });
+                if placed.is_ok() {
+                    added.push(node);
+                } else {
+                    simulation.roll_back(checkpoint);
+                }
+                placed
+            });
+            match placed {
+                Ok(_) => estimate.placed.push(Arc::clone(pod)),
+                Err(reason) => {
+                    estimate.reasons.insert(pod.shape, reason);
+                    estimate.remaining.push(Arc::clone(pod));
+                }
+            }
+        }
+        let unused = |requested: i64, allocatable: i64| 1.0 - requested as f64 / allocatable.max(1) as f64;
+        for info in added.iter().filter_map(|name| simulation.cluster().node(name)) {
+            let (requested, all) = (&info.requested, &info.node.status.allocatable.amounts);
+            estimate.waste +=
+                (unused(requested.milli_cpu, all.milli_cpu) + unused(requested.memory, all.memory)) / added.len() as f64;
+        }
+        Estimate { nodes: added.len(), ..estimate }
+    }
+
+    /// Records `count` new machines, and has the provider create them.
+    fn request(&mut self, group: &Group, state: &mut GroupState, count: usize) {
+        let ids: Vec<String> = free_names(group, state).take(count).cloned().collect();
+        if ids.is_empty() {
+            return;
+        }
+        let (now, size, is_named) = (self.input.now, state.size(), group.target_size.is_none());
+        for id in &ids {
+            let phase = Phase::Starting { is_requested: true };
+            state.machines.push(Machine { id: id.clone(), node: is_named.then(|| id.clone()), since: now, phase });
+        }
+        state.last_scale_up = Some(now);
+        let message = format!(
+            "Scale-up: setting group {} size to {} instead of {size} (max: {})",
+            group.name,
+            state.size(),
+            group.max_size
+        );
+        self.group_event(EventType::Normal, "ScaledUpGroup", message);
+        self.actions.push(Action::Count(Count::ScaledUp(ids.len())));
+        let group = Arc::new(group.clone());
+        let calls = ids.chunks(if is_named { 1 } else { ids.len() });
+        self.actions.extend(calls.map(|ids| Action::Create { group: Arc::clone(&group), machines: ids.to_vec() }));
+    }
+}
+
+fn free_names<'a>(group: &'a Group, state: &'a GroupState) -> impl Iterator<Item = &'a String> {
+    group
+        .new_names
+        .iter()
+        .filter(|name| !state.nodes.contains(*name) && state.machines.iter().all(|machine| machine.id != **name))
+}

@@ -1,0 +1,65 @@
+//! Converts between the messages of the `externalgrpc` protocol, in both its generations, and the autoscaler's types. Pure.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use kontiki_api::taint::Taint;
+use prost::Message;
+
+use super::pb;
+use crate::{
+    GroupSettings,
+    provider::{Node, template_node},
+};
+
+/// The template in a response, if it has one.
+pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Option<Node>> {
+    let node = match response.node_info {
+        _ if !response.node_bytes.is_empty() => pb::Node::decode(&response.node_bytes[..]).context("invalid nodeBytes")?,
+        Some(node) => node,
+        None => return Ok(None),
+    };
+    let taint = |pb::Taint { key, value, effect }| Taint { key, value, effect, time_added: None };
+    let taints: Vec<Taint> = node.spec.unwrap_or_default().taints.into_iter().map(taint).collect();
+    let status = node.status.unwrap_or_default();
+    let amounts = if status.allocatable.is_empty() { status.capacity } else { status.allocatable };
+    let amounts = amounts.into_iter().map(|(resource, amount)| (resource, amount.string)).collect();
+    template_node(node.metadata.unwrap_or_default().labels.into_iter().collect(), &taints, amounts).map(Some)
+}
+
+/// The defaults to send, with each duration in both its forms.
+pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
+    let older = |duration: Duration| Some(pb::MetaDuration { duration: i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX) });
+    let current = |duration: Duration| prost_types::Duration::try_from(duration).ok();
+    pb::NodeGroupAutoscalingOptions {
+        scale_down_utilization_threshold: settings.utilization_threshold,
+        scale_down_gpu_utilization_threshold: settings.gpu_utilization_threshold,
+        scale_down_unneeded_time: older(settings.unneeded_time),
+        scale_down_unready_time: older(settings.unready_time),
+        max_node_provision_time: older(settings.provision_time),
+        zero_or_max_node_scaling: false,
+        ignore_daemon_sets_utilization: settings.ignore_daemon_sets_utilization,
+        scale_down_unneeded_duration: current(settings.unneeded_time),
+        scale_down_unready_duration: current(settings.unready_time),
+        max_node_provision_duration: current(settings.provision_time),
+    }
+}
+
+/// A group's settings. A provider may return the form of a duration that it does not know unchanged, so the form that differs
+/// from the default wins.
+pub fn settings(options: &pb::NodeGroupAutoscalingOptions, defaults: &GroupSettings) -> GroupSettings {
+    let duration = |current: Option<prost_types::Duration>, older: Option<pb::MetaDuration>, default: Duration| {
+        let current = current.and_then(|current| Duration::try_from(current).ok());
+        let older = older.and_then(|older| u64::try_from(older.duration).ok()).map(Duration::from_nanos);
+        current.into_iter().chain(older).find(|duration| *duration != default).unwrap_or(default)
+    };
+    let provision_time = duration(options.max_node_provision_duration, options.max_node_provision_time, defaults.provision_time);
+    GroupSettings {
+        utilization_threshold: options.scale_down_utilization_threshold,
+        gpu_utilization_threshold: options.scale_down_gpu_utilization_threshold,
+        ignore_daemon_sets_utilization: options.ignore_daemon_sets_utilization,
+        unneeded_time: duration(options.scale_down_unneeded_duration, options.scale_down_unneeded_time, defaults.unneeded_time),
+        unready_time: duration(options.scale_down_unready_duration, options.scale_down_unready_time, defaults.unready_time),
+        provision_time: if provision_time.is_zero() { defaults.provision_time } else { provision_time },
+    }
+}

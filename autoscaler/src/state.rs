@@ -1,0 +1,179 @@
+//! What the autoscaler stores in the cluster: machines that are being added or removed, backoffs, and a summary of each group.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::Settings;
+
+/// The stored state.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct State {
+    pub groups: BTreeMap<String, GroupState>,
+    /// Why the autoscaler is paused, if it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct GroupState {
+    pub min_size: usize,
+    pub max_size: usize,
+    /// The group's Nodes at the last pass.
+    pub nodes: BTreeSet<String>,
+    /// How many of them are Ready.
+    pub ready: usize,
+    /// Oldest first.
+    pub machines: Vec<Machine>,
+    pub last_scale_up: Option<Timestamp>,
+    /// Delays the next scale-up.
+    pub backoff: Backoff,
+    /// Why the group cannot grow, if its configuration is the cause.
+    pub problem: Option<String>,
+}
+
+/// A machine that is being added or removed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Machine {
+    /// Identifies the record. Unless the provider names its machines itself, it is also the name of the Node.
+    pub id: String,
+    /// Name of the Node; absent until a machine that the provider names has registered.
+    pub node: Option<String>,
+    /// When the phase began.
+    pub since: Timestamp,
+    #[serde(flatten)]
+    pub phase: Phase,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "phase", rename_all_fields = "camelCase")]
+pub enum Phase {
+    Starting {
+        /// False if the autoscaler did not request the machine, but found it in the provider's target size.
+        is_requested: bool,
+    },
+    Draining {
+        /// When the node was first seen with the deletion taint.
+        tainted: Option<Timestamp>,
+        /// Whether the node was already cordoned, and stays so if the drain fails.
+        was_cordoned: bool,
+        reason: RemovalReason,
+    },
+    /// The drain failed, and the node is being returned to service.
+    Restoring {
+        was_cordoned: bool,
+    },
+    Deleting {
+        reason: RemovalReason,
+        backoff: Backoff,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RemovalReason {
+    Empty,
+    Underutilized,
+    Unready,
+    FailedToStart,
+}
+
+/// Exponential backoff after failures.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backoff {
+    pub failures: u32,
+    pub until: Option<Timestamp>,
+    /// The last failure.
+    pub error: String,
+}
+
+impl Backoff {
+    pub fn is_active(&self, now: Timestamp) -> bool {
+        self.until.is_some_and(|until| now < until)
+    }
+
+    /// Records a failure. Further ones during the backoff belong to the same attempt, and do not extend it.
+    pub fn fail(&mut self, error: &str, settings: &Settings, now: Timestamp, jitter: f64) {
+        error.clone_into(&mut self.error);
+        if !self.is_active(now) {
+            let delay = settings.initial_backoff.saturating_mul(1 << self.failures.min(20)).min(settings.max_backoff);
+            self.until = now.checked_add(delay.mul_f64(jitter)).ok();
+            self.failures = self.failures.saturating_add(1);
+        }
+    }
+}
+
+/// Whether `duration` has passed since `start`.
+pub fn has_elapsed(start: Timestamp, duration: Duration, now: Timestamp) -> bool {
+    start.checked_add(duration).is_ok_and(|end| end <= now)
+}
+
+impl Machine {
+    pub fn is_starting(&self) -> bool {
+        matches!(self.phase, Phase::Starting { .. })
+    }
+
+    pub fn is_leaving(&self) -> bool {
+        matches!(self.phase, Phase::Draining { .. } | Phase::Deleting { .. })
+    }
+
+    /// The name to show in messages.
+    pub fn name(&self) -> &str {
+        self.node.as_deref().unwrap_or(&self.id)
+    }
+
+    pub fn enter(&mut self, phase: Phase, now: Timestamp) {
+        (self.phase, self.since) = (phase, now);
+    }
+}
+
+impl GroupState {
+    /// The machines that exist or may exist. The maximum applies to this number.
+    pub fn size(&self) -> usize {
+        self.nodes.len() + self.machines.iter().filter(|machine| !self.nodes.contains(machine.name())).count()
+    }
+
+    /// The size once all removals have finished. The minimum applies to this number.
+    pub fn remaining_size(&self) -> usize {
+        self.size() - self.machines.iter().filter(|machine| machine.is_leaving()).count()
+    }
+
+    pub fn machine_of(&self, node: &str) -> Option<&Machine> {
+        self.machines.iter().find(|machine| machine.node.as_deref() == Some(node))
+    }
+}
+
+impl State {
+    /// One line for each group, and the current problems.
+    pub fn summary(&self, now: Timestamp) -> (Vec<String>, Vec<String>) {
+        let mut problems: Vec<String> =
+            self.problem.iter().map(|problem| format!("the autoscaler is paused: {problem}")).collect();
+        let mut lines = Vec::new();
+        for (name, group) in &self.groups {
+            let count = |is: fn(&Machine) -> bool| group.machines.iter().filter(|machine| is(machine)).count();
+            let changes = [(count(Machine::is_starting), "starting"), (count(Machine::is_leaving), "being removed")];
+            let changes = changes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+            let parts: Vec<String> = std::iter::once(format!("{} Ready", group.ready)).chain(changes).collect();
+            lines.push(format!("{name}: {} (min {}, max {})", parts.join(", "), group.min_size, group.max_size));
+            problems.extend(group.problem.iter().map(|problem| format!("node group {name}: {problem}")));
+            if let Some(until) = group.backoff.until.filter(|until| now < *until) {
+                problems.push(format!("node group {name} is in backoff until {until:.0}: {}", group.backoff.error));
+            }
+            for machine in &group.machines {
+                if let Phase::Deleting { backoff, .. } = &machine.phase
+                    && backoff.failures > 0
+                {
+                    problems.push(format!("node group {name}: cannot delete {}: {}", machine.name(), backoff.error));
+                }
+            }
+        }
+        (lines, problems)
+    }
+}

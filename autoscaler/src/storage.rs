@@ -1,0 +1,90 @@
+//! Reads and writes the [`State`] in its ConfigMap. Each write is conditional on the version that was read.
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use kontiki_api::resources::{CONFIG_MAPS, LEASES};
+use kontiki_client::{Client, events::ObjectReference};
+use serde_json::{Value, json};
+
+use crate::{COMPONENT, state::State};
+
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "kontiki-autoscaler";
+
+/// The ConfigMap, which is also the object of the events about node groups.
+pub fn reference() -> ObjectReference {
+    ObjectReference {
+        api_version: "v1".to_owned(),
+        kind: "ConfigMap".to_owned(),
+        namespace: NAMESPACE.to_owned(),
+        name: NAME.to_owned(),
+        ..ObjectReference::default()
+    }
+}
+
+/// The state as it was last read or written.
+#[derive(Default)]
+pub struct Stored {
+    pub state: State,
+    /// Absent if the ConfigMap does not exist.
+    version: Option<String>,
+}
+
+impl Stored {
+    pub async fn load(client: &Client) -> Result<Self> {
+        let object = match client.get::<Value>(CONFIG_MAPS, NAMESPACE, NAME).await {
+            Err(error) if error.is_not_found() => return Ok(Self::default()),
+            object => object?,
+        };
+        let state = serde_json::from_str(object["data"]["state"].as_str().unwrap_or_default());
+        let state =
+            state.with_context(|| format!("the ConfigMap {NAME} in {NAMESPACE} is damaged; delete it to start afresh"))?;
+        Ok(Self { state, version: version(&object) })
+    }
+
+    /// Stores `state`. Returns false, with the other state loaded, if another writer has changed the ConfigMap.
+    /// After an error the write may or may not have happened; the same call finds out.
+    pub async fn save(&mut self, client: &Client, state: &State) -> Result<bool> {
+        if *state == self.state {
+            return Ok(true);
+        }
+        let object = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": { "name": NAME, "resourceVersion": self.version.clone().unwrap_or_default() },
+            "data": { "state": serde_json::to_string_pretty(state)? },
+        });
+        let written = match self.version {
+            Some(_) => client.update::<Value>(CONFIG_MAPS, NAMESPACE, NAME, &object).await,
+            None => client.create::<Value>(CONFIG_MAPS, NAMESPACE, &object).await,
+        };
+        match written {
+            Ok(written) => *self = Self { state: state.clone(), version: version(&written) },
+            Err(error) if error.is_conflict() || error.is_already_exists() => *self = Self::load(client).await?,
+            Err(error) => {
+                if error.is_not_found() {
+                    // The ConfigMap was deleted. The next call creates it, with the machines that are still known.
+                    self.version = None;
+                }
+                return Err(error.into());
+            }
+        }
+        Ok(self.state == *state)
+    }
+}
+
+fn version(object: &Value) -> Option<String> {
+    object["metadata"]["resourceVersion"].as_str().map(str::to_owned)
+}
+
+/// For `kontiki status`: a line for each node group, and the autoscaler's problems. Both are empty if no autoscaler runs.
+pub async fn status(client: &Client) -> Result<(Vec<String>, Vec<String>)> {
+    let lease = match client.get::<Value>(LEASES, NAMESPACE, COMPONENT).await {
+        Err(error) if error.is_not_found() => Value::Null,
+        lease => lease?,
+    };
+    if lease["spec"]["holderIdentity"].as_str().is_none_or(str::is_empty) {
+        return Ok(Default::default());
+    }
+    Ok(Stored::load(client).await?.state.summary(Timestamp::now()))
+}

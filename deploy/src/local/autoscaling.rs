@@ -1,0 +1,200 @@
+//! The channel between the cluster autoscaler, which runs in a server node, and the supervisor, which can add and remove nodes.
+//!
+//! The supervisor listens on a Unix socket in each server's directory, which only root on that node can open: it is on no
+//! network, and no other node sees it. A connection carries one JSON request and one response. The supervisor itself enforces
+//! `--max-agents`, and removes only agents that the autoscaler added.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    fs::{DirBuilder, File},
+    os::{fd::AsRawFd, unix::fs::DirBuilderExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow};
+use kontiki_client::Client;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{UnixListener, UnixStream},
+    sync::{Mutex, oneshot, watch},
+    task::JoinSet,
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{forwarder::services, join::Operator, link, membership, paths::Paths, provision};
+use crate::{
+    files::remove_if_exists,
+    spec::{AGENTS_MAX, ClusterSpec, Node, Role, node_name},
+};
+
+const MESSAGE_BYTES_MAX: u64 = 64 << 10;
+const READ_DEADLINE: Duration = Duration::from_secs(10);
+/// One request for each agent, and some to list them.
+const CONNECTIONS_MAX: usize = AGENTS_MAX as usize + 10;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A request of the autoscaler.
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    /// Changes nothing.
+    List,
+    /// Adds an agent, and waits until it is Ready.
+    Add {
+        /// One of [`Agents::free`].
+        name: String,
+        /// Its join token.
+        token: String,
+    },
+    /// Removes an agent with its Node. Succeeds without effect unless it is one of [`Agents::autoscaled`].
+    Remove {
+        /// The agent.
+        name: String,
+    },
+}
+
+/// The response to every request: the cluster's agents afterwards.
+#[derive(Serialize, Deserialize)]
+pub struct Agents {
+    /// `--agents`.
+    pub min: u8,
+    /// `--max-agents`.
+    pub max: u8,
+    /// All agents.
+    pub names: BTreeSet<String>,
+    /// Those that the autoscaler added.
+    pub autoscaled: BTreeSet<String>,
+    /// The names that may be added, in order.
+    pub free: Vec<String>,
+    /// The node whose kubelet settings a new agent gets.
+    pub model: String,
+}
+
+impl Agents {
+    fn of(spec: ClusterSpec) -> Self {
+        Self {
+            min: spec.agents,
+            max: spec.max_agents.unwrap_or(spec.agents),
+            names: spec.nodes().into_iter().filter(|node| node.role == Role::Agent).map(|node| node.name).collect(),
+            free: spec.free_agents().into_iter().map(|node| node.name).collect(),
+            model: node_name(if spec.agents == 0 { Role::Server } else { Role::Agent }, 1),
+            autoscaled: spec.autoscaled,
+        }
+    }
+}
+
+/// An address of the socket that is short enough for the kernel, and the directory that must stay open while it is used.
+fn short_address(socket: &Path) -> Result<(PathBuf, File)> {
+    let (directory, name) = socket.parent().zip(socket.file_name()).context("not the path of a socket")?;
+    let directory = File::open(directory)?;
+    Ok((Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name), directory))
+}
+
+async fn read_message(stream: &mut UnixStream) -> std::io::Result<Vec<u8>> {
+    let mut message = Vec::new();
+    stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut message).await.map(|_| message)
+}
+
+/// Sends a request to the supervisor. A change continues if the caller goes away.
+pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
+    let exchange = async {
+        let (address, _directory) = short_address(socket)?;
+        let mut stream = UnixStream::connect(address).await?;
+        stream.write_all(&serde_json::to_vec(request)?).await?;
+        stream.shutdown().await?;
+        anyhow::Ok(serde_json::from_slice::<Result<Agents, String>>(&read_message(&mut stream).await?)?)
+    };
+    exchange
+        .await
+        .context("the local cluster's supervisor does not respond; `kontiki up` starts it")?
+        .map_err(|error| anyhow!(error))
+}
+
+/// Runs `read` with an administrator's client of the given servers. Blocks.
+pub fn query<T: Send + 'static>(
+    paths: &Paths,
+    servers: &[Node],
+    read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let client = services::client_of(paths, servers.iter().map(Node::api_server).collect())?;
+    link::inside(&paths.link(), async move |_| read(client).await)
+}
+
+struct Service {
+    paths: Paths,
+    operator: &'static dyn Operator,
+    /// Queues changes, so that none times out waiting for the cluster's lock.
+    changing: Mutex<()>,
+}
+
+/// Serves the autoscaler of each server in the current spec, if the spec has `max_agents`.
+pub(super) async fn serve(paths: Paths, mut specs: watch::Receiver<ClusterSpec>, operator: &'static dyn Operator) {
+    let service = Arc::new(Service { paths, operator, changing: Mutex::default() });
+    let mut listeners = HashMap::new();
+    loop {
+        let spec = specs.borrow_and_update().clone();
+        let servers: Vec<Node> = spec.server_nodes().into_iter().filter(|_| spec.max_agents.is_some()).collect();
+        listeners.retain(|name: &String, _| servers.iter().any(|server| server.name == *name));
+        for Node { name, .. } in servers {
+            let listen = |name: &String| listen(Arc::clone(&service), service.paths.autoscaler_socket(name));
+            listeners.entry(name).or_insert_with_key(|name| AbortOnDropHandle::new(tokio::spawn(listen(name))));
+        }
+        if specs.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn listen(service: Arc<Service>, socket: PathBuf) {
+    let mut connections = JoinSet::new();
+    loop {
+        if let Err(error) = accept(&service, &socket, &mut connections).await {
+            tracing::error!("cannot serve the cluster autoscaler on {}: {error:#}", socket.display());
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn accept(service: &Arc<Service>, socket: &Path, connections: &mut JoinSet<()>) -> Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(socket.parent().context("no directory")?)?;
+    remove_if_exists(socket)?;
+    let (address, _directory) = short_address(socket)?;
+    let listener = UnixListener::bind(address)?;
+    loop {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        let ((mut stream, _), service) = (listener.accept().await?, Arc::clone(service));
+        connections.spawn(async move {
+            let response = service.respond(&mut stream).await.map_err(|error| format!("{error:#}"));
+            // The caller may be gone.
+            drop(stream.write_all(&serde_json::to_vec(&response).unwrap_or_default()).await);
+        });
+    }
+}
+
+impl Service {
+    async fn respond(&self, stream: &mut UnixStream) -> Result<Agents> {
+        let request = tokio::time::timeout(READ_DEADLINE, read_message(stream)).await??;
+        let (cluster, operator) = (self.paths.name().to_owned(), self.operator);
+        match serde_json::from_slice(&request).context("invalid request")? {
+            Request::List => {}
+            Request::Add { name, token } => {
+                self.change(move || membership::add_autoscaled(&cluster, &name, &token, operator)).await?;
+            }
+            Request::Remove { name } => self.change(move || membership::remove_autoscaled(&cluster, &name, operator)).await?,
+        }
+        Ok(Agents::of(provision::read_spec(&self.paths)?))
+    }
+
+    /// Runs a change on a thread that does not delay the supervisor's exit: it may be waiting for the lock of `kontiki down`.
+    async fn change(&self, change: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+        let _changing = self.changing.lock().await;
+        let (sender, result) = oneshot::channel();
+        std::thread::Builder::new().name("autoscaling".to_owned()).spawn(move || drop(sender.send(change())))?;
+        result.await.context("the change panicked")?
+    }
+}
