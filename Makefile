@@ -118,7 +118,7 @@ chaos: build
 lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/seaweedfs.sh tools/test-vm.sh tools/vm/*.sh
-	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh
+	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh examples/autoscaling/*.sh
 	shellcheck tools/client-tools.sh tools/container-tools.sh tools/conda-forge.sh tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings

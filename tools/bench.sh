@@ -29,16 +29,18 @@ resident() {
 
 . "$here/tools/bench/store.sh"
 . "$here/tools/bench/api.sh"
+. "$here/tools/bench/autoscaler.sh"
 . "$here/tools/bench/grpc.sh"
 . "$here/tools/bench/objects.sh"
-# For trying: ONLY=store, ONLY=keys, ONLY=objects, ONLY=grpc or ONLY=api.
+# For trying: ONLY=store, ONLY=keys, ONLY=objects, ONLY=grpc, ONLY=autoscaler or ONLY=api.
 case ${ONLY:-} in
   store) store_bench; store_rows; exit ;;
   keys) keys_bench; keys_rows; exit ;;
   objects) objects_bench; objects_rows; exit ;;
+  autoscaler) autoscaler_bench; autoscaler_rows; exit ;;
   grpc) grpc_bench; grpc_rows; exit ;;
   api) ;;
-  *) store_bench; keys_bench; objects_bench; grpc_bench ;;
+  *) store_bench; keys_bench; objects_bench; autoscaler_bench; grpc_bench ;;
 esac
 
 say "one server"
@@ -111,6 +113,7 @@ $(keys_rows)
 $(objects_rows)
 $(api_rows)
 $(grpc_rows)
+$(autoscaler_rows)
 | \`up\`: 3 servers and 2 agents, all nodes Ready | $up ms | | | 5 s |
 | one server: API ready after \`kontiki up\` was called, keys and namespaces made meanwhile | $alone s | | | 0.5 s after exec |
 | pod: create to Running and ready, image on the node, one after the other | p50 $(milliseconds "$alone_p50") ms, p99 $(milliseconds "$alone_p99") ms | | | p50 150 ms |

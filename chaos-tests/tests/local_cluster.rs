@@ -1,5 +1,7 @@
 //! Local clusters as users meet them. Each test has its own machine and its own cluster.
 
+#[path = "local_cluster/autoscaling.rs"]
+mod autoscaling;
 #[path = "local_cluster/cluster_dns.rs"]
 mod cluster_dns;
 #[path = "local_cluster/configuration.rs"]
@@ -27,7 +29,8 @@ use std::process::ExitCode;
 
 use kontiki_chaos_tests::suites::{self, Test};
 
-const SUITES: [(&str, &[(&str, Test)]); 10] = [
+const SUITES: &[(&str, &[(&str, Test)])] = &[
+    ("autoscaling", autoscaling::TESTS),
     ("cluster_dns", cluster_dns::TESTS),
     ("configuration", configuration::TESTS),
     ("egress", egress::TESTS),
@@ -42,5 +45,5 @@ const SUITES: [(&str, &[(&str, Test)]); 10] = [
 ];
 
 fn main() -> ExitCode {
-    suites::run(&SUITES)
+    suites::run(SUITES)
 }

@@ -2,6 +2,8 @@
 //!
 //! Set `KONTIKI_TEST_LOGS` to a directory to keep the machines' logs.
 
+#[path = "machines/autoscaler.rs"]
+mod autoscaler;
 #[path = "machines/backups.rs"]
 mod backups;
 #[path = "machines/certificates.rs"]
@@ -49,6 +51,8 @@ const TESTS: &[(&str, Test)] = &[
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),
     ("the_encryption_key_is_rotated_through_interruptions", secrets::rotation),
+    ("the_autoscaler_runs_a_command_for_each_machine", autoscaler::command),
+    ("the_autoscaler_calls_a_grpc_provider", autoscaler::grpc),
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
     ("the_scheduler_and_the_controllers_run_alone", standalone::scheduler_and_controllers),
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
