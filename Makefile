@@ -66,6 +66,7 @@ simulate: setup
 
 end-to-end: build
 	@tools/client-tools.sh >/dev/null
+	@tools/container-tools.sh >/dev/null
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo build --locked --workspace --examples --bin scale_load
 	@KONTIKI_TEST_SEAWEEDFS="$$(tools/seaweedfs.sh)" && export KONTIKI_TEST_SEAWEEDFS && \
 	  $(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos

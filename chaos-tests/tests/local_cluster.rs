@@ -4,6 +4,8 @@
 mod autoscaling;
 #[path = "local_cluster/cluster_dns.rs"]
 mod cluster_dns;
+#[path = "local_cluster/cni.rs"]
+mod cni;
 #[path = "local_cluster/configuration.rs"]
 mod configuration;
 #[path = "local_cluster/egress.rs"]
@@ -32,6 +34,7 @@ use kontiki_chaos_tests::suites::{self, Test};
 const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("autoscaling", autoscaling::TESTS),
     ("cluster_dns", cluster_dns::TESTS),
+    ("cni", cni::TESTS),
     ("configuration", configuration::TESTS),
     ("egress", egress::TESTS),
     ("images", images::TESTS),

@@ -159,7 +159,7 @@ fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Repo
         json_patch::merge(&mut configuration, &node.documents.own_kubelet);
         let (kind, document) =
             if index == 0 { (patches::INIT, &node.documents.init) } else { (patches::JOIN, &node.documents.join) };
-        registration::translate(kind, document, &mut node.extras, &mut configuration, report);
+        registration::translate(kind, document, &mut node.extras, &mut wanted.settings, &mut configuration, report);
         node.extras.schedulable &= node.role == Role::Server;
         kubelet::translate(&configuration, &wanted.settings, &mut node.extras, report);
     }

@@ -55,6 +55,10 @@ pub const SERVICE_CIDR_V6: &str = "fd00:10:96::/112";
 pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
 /// Address of the cluster DNS in the default Service CIDR; see [`ClusterSpec::cluster_dns`].
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+/// A node's directory for the network configuration, with `disableDefaultCNI`.
+pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
+/// A node's own directory for CNI plugins, and that of Debian's package, which nodes see if the host has it.
+pub const CNI_BIN_DIRS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
 /// Port on the link where nodes find the way to registries outside.

@@ -70,9 +70,10 @@ fn endpoint_maps(ip: &str) -> String {
     text
 }
 
-/// Maps and hooks of a family's table; pods of that network are masqueraded on their way out of it.
+/// Maps and hooks of a family's table. With `routes_pods`, traffic that leaves `pod_cidr` is masqueraded and spoofed packets are
+/// dropped; otherwise both are up to the network's plugins.
 #[must_use]
-pub fn base(family: Family, pod_cidr: &str) -> String {
+pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     let ip = word(family);
     let address = address_type(family);
     let (loopback, unreachable, of_pod) = match family {
@@ -81,10 +82,13 @@ pub fn base(family: Family, pod_cidr: &str) -> String {
         Family::V6 => ("::1", "icmpv6 type port-unreachable", "ip6 saddr != { ::, fe80::/10 }"),
     };
     // Who sends in another pod's name gets around policies. There is a setting of the kernel's for that, but not for IPv6.
-    let true_source = format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop");
+    let true_source =
+        if routes_pods { format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;") } else { String::new() };
     let (mut way_out, mut way_in) = (String::new(), String::new());
-    if !pod_cidr.is_empty() {
+    if routes_pods && !pod_cidr.is_empty() {
         way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {HIDE}");
+    }
+    if !pod_cidr.is_empty() {
         // Whoever routes Services' addresses to this node must get his answers from it.
         way_in = format!("{ip} daddr @cluster_ips {ip} saddr != {pod_cidr} {}", mark());
     }
@@ -127,7 +131,7 @@ pub fn base(family: Family, pod_cidr: &str) -> String {
              {node_port} vmap @unanswered_ports\n\
              {ip} daddr @cluster_ips goto reject_all\n\
            }}\n\
-           chain origin {{ type filter hook prerouting priority raw; policy accept; {true_source}; }}\n\
+           chain origin {{ type filter hook prerouting priority raw; policy accept; {true_source} }}\n\
            chain guard {{ type filter hook prerouting priority -110; policy accept; {guard}; }}\n\
            chain guard_own {{ type filter hook output priority -110; policy accept; {guard}; }}\n\
            chain input {{ type filter hook input priority filter; policy accept; ct state new jump refuse; }}\n\
@@ -178,7 +182,7 @@ kill $pod"#;
     #[test]
     #[ignore = "needs root"]
     fn a_pod_is_heard_in_its_own_name_alone() {
-        let script = State::new(&table(Family::V6)).whole(&base(Family::V6, "fd00:1::/64"));
+        let script = State::new(&table(Family::V6)).whole(&base(Family::V6, "fd00:1::/64", true));
         assert_eq!(in_a_kernel(&script, SPEAK).trim(), "fd00:1::2");
     }
 }

@@ -45,8 +45,14 @@ pub struct Options {
     pub node_addresses: Vec<IpAddr>,
     /// Network of pods, such as `10.244.0.0/16`; where there is one of each family, both, separated by a comma.
     pub pod_cidr: String,
-    /// Address of the DNS server.
+    /// Whether Services are implemented. `false` leaves them, and kube-proxy's ports, to another proxy.
+    pub proxies_services: bool,
+    /// Whether Kontiki routes the pods' traffic, and therefore masquerades what leaves `pod_cidr` and drops spoofed packets.
+    pub routes_pods: bool,
+    /// Address of the cluster DNS.
     pub dns_address: Ipv4Addr,
+    /// Whether this node serves DNS at `dns_address`. Otherwise that is the address of an ordinary Service.
+    pub serves_dns: bool,
     /// Domain of the cluster's names.
     pub cluster_domain: String,
     /// The node's resolvers, which receive all other names unless the DNS ConfigMap names other servers.
@@ -55,8 +61,8 @@ pub struct Options {
     pub dns_state_file: PathBuf,
     /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
     pub loopback_load_balancers: Option<Cidr>,
-    /// The node's network policies.
-    pub policies: Arc<policies::Policies>,
+    /// The node's network policies; `None` if they are not enforced.
+    pub policies: Option<Arc<policies::Policies>>,
 }
 
 /// What the proxy tries again.
@@ -83,8 +89,16 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()
 async fn all_parts(options: Options, cancel: CancellationToken) {
     let index = Arc::new(RwLock::new(index::Index::default()));
     let status = Arc::new(status::Status::default());
-    status::serve(http::everywhere(&options.node_addresses), &status, &cancel).await;
+    if options.proxies_services {
+        status::serve(http::everywhere(&options.node_addresses), &status, &cancel).await;
+    }
     let proxier = proxier::Proxier::follow(&options, Arc::clone(&index), status, &cancel);
     let names = dns::server::run(&options, index, &cancel);
-    tokio::join!(proxier.run(&cancel), options.policies.run(&cancel), names);
+    let policies = async {
+        match &options.policies {
+            Some(policies) => policies.run(&cancel).await,
+            None => nft::delete_tables(policies::name).await,
+        }
+    };
+    tokio::join!(proxier.run(&cancel), policies, names);
 }

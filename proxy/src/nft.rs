@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, Interval, MissedTickBehavior},
 };
 
-use crate::Error;
+use crate::{Error, endpoints::Family};
 
 /// A transaction that takes longer has met a kernel that is stuck.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -21,6 +21,15 @@ const NOT_THERE: &str = "Error: No such file or directory";
 /// Applies a script; all of it or nothing.
 pub async fn apply(script: &str) -> Result<(), Error> {
     run(&["-f", "-"], script).await.map(drop)
+}
+
+/// Deletes the tables of a component that is switched off, which it may have left while it was on.
+pub async fn delete_tables(name: fn(Family) -> String) {
+    for table in [Family::V4, Family::V6].map(name) {
+        if let Err(error) = apply(&format!("add table {table}\ndelete table {table}\n")).await {
+            tracing::warn!(table, %error, "cannot delete the nftables table of a component that is switched off");
+        }
+    }
 }
 
 /// When to look whether the kernel has our tables. News put no look off: most change no rule, and so find nothing missing.

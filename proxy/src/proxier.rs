@@ -63,7 +63,9 @@ pub struct Proxier {
     node_name: String,
     node_addresses: Vec<IpAddr>,
     pod_cidr: String,
-    dns_address: IpAddr,
+    proxies_services: bool,
+    routes_pods: bool,
+    dns_address: Option<IpAddr>,
     loopback_load_balancers: Option<Cidr>,
 }
 
@@ -72,19 +74,29 @@ impl Proxier {
     pub fn follow(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
         let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
         let all = ReflectorOptions::default();
+        // The DNS server reads the index too.
+        let watches = options.proxies_services || options.serves_dns;
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
         let on_service = move |change: &Change<Service>| {
             let key = (change.key.namespace.clone(), change.key.name.clone());
             known.write().set_service(&key, change.new.clone());
             said.of([key]);
         };
-        let services = Reflector::start(options.client.clone(), SERVICES, all.clone(), on_service, cancel.clone());
+        let services = if watches {
+            Reflector::start(options.client.clone(), SERVICES, all.clone(), on_service, cancel.clone())
+        } else {
+            Reflector::fixed([])
+        };
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
         let on_slice = move |change: &Change<Slice>| {
             let keys = known.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
             said.of(keys);
         };
-        let slices = Reflector::start(options.client.clone(), ENDPOINT_SLICES, all, on_slice, cancel.clone());
+        let slices = if watches {
+            Reflector::start(options.client.clone(), ENDPOINT_SLICES, all, on_slice, cancel.clone())
+        } else {
+            Reflector::fixed([])
+        };
         let own =
             ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
@@ -106,8 +118,10 @@ impl Proxier {
             node_name: options.node_name.clone(),
             node_addresses: options.node_addresses.clone(),
             pod_cidr: options.pod_cidr.clone(),
-            dns_address: options.dns_address.into(),
-            loopback_load_balancers: options.loopback_load_balancers,
+            proxies_services: options.proxies_services,
+            routes_pods: options.routes_pods,
+            dns_address: options.serves_dns.then_some(options.dns_address.into()),
+            loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
         }
     }
 
@@ -136,13 +150,20 @@ impl Proxier {
     async fn keep(&self, period: Duration) {
         tokio::join!(self.services.synced(), self.slices.synced());
         self.index.write().set_complete();
-        let mut tables = [Table::new(Family::V4), Table::new(Family::V6)];
+        let mut tables = vec![Table::new(Family::V4), Table::new(Family::V6)];
+        if !self.proxies_services && !self.routes_pods {
+            tables.clear();
+            nft::delete_tables(base::table).await;
+        }
         let mut ports = Ports::new(http::everywhere(&self.node_addresses), Arc::clone(&self.news.status));
         let (mut are_open, mut tried, mut again) = (true, Instant::now(), false);
         let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
         let mut looks = nft::looks(period);
         loop {
-            let keys = std::mem::take(&mut *self.news.dirty.lock());
+            let mut keys = std::mem::take(&mut *self.news.dirty.lock());
+            if !self.proxies_services {
+                keys.clear();
+            }
             let around = self.node_context();
             let (mut failed, begun) = (false, Instant::now());
             for table in &mut tables {
@@ -191,7 +212,9 @@ impl Proxier {
     /// The fixed part of a family's table.
     fn base(&self, family: Family, pod_cidr: &str) -> String {
         let range = self.loopback_load_balancers.filter(|_| family == Family::V4);
-        base::base(family, pod_cidr) + &range.map(|range| base::refuse_unassigned(range, self.dns_address)).unwrap_or_default()
+        let sink = self.dns_address.or_else(|| self.node_addresses.first().copied());
+        let refusal = range.zip(sink).map(|(range, sink)| base::refuse_unassigned(range, sink));
+        base::base(family, pod_cidr, self.routes_pods) + &refusal.unwrap_or_default()
     }
 
     /// Brings one family's table up to date; says whether the kernel took it.
@@ -312,7 +335,9 @@ mod tests {
             node_name: "a".to_owned(),
             node_addresses: vec!["192.168.7.1".parse().unwrap()],
             pod_cidr: "10.244.0.0/16".to_owned(),
-            dns_address: "10.96.0.10".parse().unwrap(),
+            proxies_services: true,
+            routes_pods: true,
+            dns_address: "10.96.0.10".parse().ok(),
             loopback_load_balancers: None,
         }
     }

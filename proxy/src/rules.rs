@@ -28,8 +28,8 @@ pub struct NodeContext {
     pub node_addresses: Vec<IpAddr>,
     /// Networks of pods, such as `10.244.0.0/16` or `10.244.0.0/16,fd00:10:244::/56`.
     pub pod_cidr: String,
-    /// Address of the DNS server: every node answers there itself.
-    pub dns_address: IpAddr,
+    /// Address of the DNS server: every node answers there itself. `None` if the server is switched off.
+    pub dns_address: Option<IpAddr>,
     /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
     pub loopback_load_balancers: Option<Cidr>,
 }
@@ -52,7 +52,7 @@ pub fn fragment<'a>(
         return fragment;
     }
     // The node itself answers at the DNS server's address, whoever names it.
-    let is_led = |address: &IpAddr| Family::of(address) == family && *address != around.dns_address;
+    let is_led = |address: &IpAddr| Family::of(address) == family && Some(*address) != around.dns_address;
     let addresses: Vec<IpAddr> = service.addresses().into_iter().filter(is_led).collect();
     if addresses.is_empty() {
         return fragment;

@@ -66,11 +66,11 @@ fn refused(host: &Host, arguments: &[&str], parts: &[&str]) -> Result<()> {
 fn invalid_files_are_refused_before_anything_is_written(host: &Host) -> Result<()> {
     host.write("good.yaml", format!("{HEAD}nodes: [{{extraMounts: [{{hostPath: created, containerPath: /a}}]}}]"))?;
     host.write("typo.yaml", "mirrors: {shop.test: {endpoints: ['https://mirror.test']}}")?;
-    host.write("cni.yaml", format!("{HEAD}networking: {{disableDefaultCNI: true}}"))?;
+    host.write("ipv6.yaml", format!("{HEAD}networking: {{ipFamily: ipv6}}"))?;
     let patch = "{kind: ClusterConfiguration, apiServer: {extraArgs: {event-ttl: soon}}}";
     host.write("flag.yaml", format!("{HEAD}kubeadmConfigPatches: ['{patch}']"))?;
     refused(host, &["up", "--config", "good.yaml", "--registries", "typo.yaml"], &["typo.yaml", "endpoints"])?;
-    refused(host, &["up", "--config", "cni.yaml"], &["cni.yaml", "disableDefaultCNI"])?;
+    refused(host, &["up", "--config", "ipv6.yaml"], &["ipv6.yaml", "ipFamily"])?;
     refused(host, &["up", "--config", "flag.yaml"], &["flag.yaml", "event-ttl"])?;
     refused(host, &["up", "--config", "absent.yaml"], &["absent.yaml"])?;
     ensure!(!host.state().exists() && !host.directory().join("created").exists(), "a refused `up` wrote something");

@@ -11,6 +11,7 @@ pub mod install;
 mod join_flags;
 pub mod list;
 pub mod logs;
+mod network_flags;
 pub mod node;
 mod node_flags;
 pub mod server;

@@ -7,6 +7,8 @@ use kontiki_kubelet::network::routes::PodRoutes;
 use kontiki_node::{agent, cluster::agent::Identity, install};
 use tokio_util::sync::CancellationToken;
 
+use super::network_flags::NetworkFlags;
+
 /// The shim executable; see `build.rs`.
 static SHIM: &[u8] = include_bytes!(env!("KONTIKI_SHIM_FILE"));
 
@@ -48,6 +50,8 @@ pub struct NodeFlags {
     /// Further absolute paths to hide from plain processes, comma-separated; `kontiki up` sets it for its nodes
     #[arg(long, value_name = "PATHS", value_delimiter = ',', value_parser = hidden_path, env = "KONTIKI_PROCESS_HIDDEN_PATHS")]
     process_hidden_paths: Vec<String>,
+    #[command(flatten)]
+    network: NetworkFlags,
     /// Port of the kubelet API
     #[arg(long, default_value_t = 10250, env = "KONTIKI_PORT")]
     pub port: u16,
@@ -82,6 +86,7 @@ impl NodeFlags {
         labels(&self.node_labels)?;
         taints(&self.register_with_taints)?;
         self.process_hidden_paths()?;
+        self.network.cni()?;
         agent::check_files(self.kubelet_config.as_deref(), self.registries_file.as_deref(), self.credential_providers().as_ref())
     }
 
@@ -111,6 +116,8 @@ impl NodeFlags {
             taints: taints(&self.register_with_taints)?,
             cluster_dns: identity.cluster_dns,
             cluster_cidr: identity.cluster_cidr,
+            cni: self.network.cni()?,
+            disabled: self.network.disabled(),
             pod_routes: match self.pod_routes.as_str() {
                 "always" => PodRoutes::Always,
                 "never" => PodRoutes::Never,

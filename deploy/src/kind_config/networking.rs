@@ -1,4 +1,4 @@
-//! The `networking` section: IP family, subnets, the API's address, DNS search domains.
+//! The `networking` section: IP family, subnets, CNI, the Service proxy, the API's address, DNS search domains.
 
 use kontiki_api::{cidr::Cidr, names};
 
@@ -9,8 +9,6 @@ use super::{
     yaml,
 };
 use crate::spec::{IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
-
-pub const BUILT_IN_PROXY: &str = "the built-in Service proxy cannot be switched off; it implements Services with nftables";
 
 pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut Report) {
     fn given(value: &Option<String>) -> Option<&str> {
@@ -38,12 +36,11 @@ pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut
     for (name, list) in [("podSubnet", &networking.pod_subnet), ("serviceSubnet", &networking.service_subnet)] {
         set_subnet(&format!("networking.{name}"), given(list).unwrap_or_default(), wanted, report);
     }
-    if report.boolean("networking.disableDefaultCNI", &networking.disable_default_cni) {
-        let reason =
-            "CNI plugins are not supported; remove the field to use the built-in pod network, which enforces NetworkPolicies";
-        report.refuse("networking.disableDefaultCNI", reason);
+    wanted.settings.disable_default_cni = report.boolean("networking.disableDefaultCNI", &networking.disable_default_cni);
+    match given(&networking.kube_proxy_mode).unwrap_or_default() {
+        "none" => wanted.settings.disable_service_proxy = true,
+        mode => proxy_mode("networking.kubeProxyMode", mode, report),
     }
-    proxy_mode("networking.kubeProxyMode", given(&networking.kube_proxy_mode).unwrap_or_default(), report);
     if networking.dns_search.is_some() {
         let domains: Vec<String> = items(&networking.dns_search).map(|(_, domain)| domain.clone()).collect();
         for domain in domains.iter().filter(|domain| *domain != ".") {
@@ -60,8 +57,7 @@ pub fn proxy_mode(field: &str, mode: &str, report: &mut Report) {
     match mode {
         "" | "nftables" => {}
         "iptables" | "ipvs" => report.no_effect(&field, "Services are implemented with nftables"),
-        "none" => report.refuse(&field, format!("{BUILT_IN_PROXY}, so remove the field")),
-        _ => report.refuse(&field, "use nftables, iptables or ipvs"),
+        _ => report.refuse(&field, "use nftables, iptables or ipvs, or `networking.kubeProxyMode: none`"),
     }
 }
 

@@ -3,20 +3,27 @@
 use kontiki_api::names;
 use serde_json::{Value, json};
 
-use super::{features, kubelet, networking::BUILT_IN_PROXY, node, report::Report, yaml};
-use crate::spec::{API_PORT, Extras};
+use super::{features, kubelet, node, report::Report, yaml};
+use crate::spec::{API_PORT, Extras, Settings};
 
 const NO_KUBEADM: &str = "nodes are not set up by kubeadm";
 
 /// Translates a document of that `kind`. Kubelet flags that have a field go into `configuration`, a KubeletConfiguration.
-pub fn translate(kind: &str, document: &Value, extras: &mut Extras, configuration: &mut Value, report: &mut Report) {
+pub fn translate(
+    kind: &str,
+    document: &Value,
+    extras: &mut Extras,
+    settings: &mut Settings,
+    configuration: &mut Value,
+    report: &mut Report,
+) {
     // An empty list is a setting here: it removes the control-plane taint.
     extras.schedulable = document["nodeRegistration"]["taints"].is_array();
     for (name, value) in report.fields(kind, document) {
         let field = format!("{kind} {name}");
         match name {
             "nodeRegistration" => node_registration(&field, value, extras, configuration, report),
-            "skipPhases" => skip_phases(&field, value, extras, report),
+            "skipPhases" => skip_phases(&field, value, extras, settings, report),
             "localAPIEndpoint" if value["bindPort"].as_u64().is_some_and(|port| port != u64::from(API_PORT)) => {
                 report.refuse(&field, format!("servers listen on {API_PORT}; networking.apiServerPort sets the port on the host"));
             }
@@ -86,14 +93,15 @@ pub fn add_taints(field: &str, taints: &Value, extras: &mut Extras, report: &mut
     }
 }
 
-fn skip_phases(field: &str, phases: &Value, extras: &mut Extras, report: &mut Report) {
+fn skip_phases(field: &str, phases: &Value, extras: &mut Extras, settings: &mut Settings, report: &mut Report) {
     for phase in report.items(field, phases).into_iter().map(yaml::text) {
         let field = format!("{field} {phase}");
         match phase.as_str() {
             "mark-control-plane" | "control-plane-join/mark-control-plane" => extras.schedulable = true,
             "preflight" | "show-join-command" | "upload-certs" | "bootstrap-token" => {}
-            "addon/kube-proxy" => report.refuse(&field, format!("{BUILT_IN_PROXY}, so remove the phase")),
-            _ => report.refuse(&field, "no part of the cluster can be left out; remove the phase"),
+            "addon/kube-proxy" => settings.disable_service_proxy = true,
+            "addon/coredns" => settings.disable_cluster_dns = true,
+            _ => report.refuse(&field, "only addon/kube-proxy and addon/coredns can be left out; remove the phase"),
         }
     }
 }

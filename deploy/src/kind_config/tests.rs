@@ -233,6 +233,18 @@ fn mounted_registry_files_become_registries() {
 }
 
 #[test]
+fn parts_of_the_network_can_be_switched_off() {
+    let disabled = |body: &str| {
+        let settings = parsed(body).settings;
+        [settings.disable_default_cni, settings.disable_service_proxy, settings.disable_cluster_dns]
+    };
+    assert_eq!(disabled("networking: {disableDefaultCNI: true}"), [true, false, false]);
+    assert_eq!(disabled("networking: {kubeProxyMode: none}"), [false, true, false]);
+    let phases = cluster_patch("kind: InitConfiguration\nskipPhases: [addon/kube-proxy, addon/coredns]");
+    assert_eq!(disabled(&phases), [false, true, true]);
+}
+
+#[test]
 fn a_setting_without_effect_gets_one_note() {
     let containerd = |text| format!("containerdConfigPatches: {}", patches(&[text]));
     for (body, field) in [
@@ -257,8 +269,7 @@ fn each_refusal_names_the_field_and_the_remedy() {
     let kubelet =
         |flag: &str| cluster_patch(&format!("kind: InitConfiguration\nnodeRegistration: {{kubeletExtraArgs: {{{flag}}}}}"));
     for (body, expected) in [
-        ("networking: {disableDefaultCNI: true}", "disableDefaultCNI: CNI plugins are not supported; remove the field"),
-        ("networking: {kubeProxyMode: none}", "kubeProxyMode none: the built-in Service proxy"),
+        ("networking: {kubeProxyMode: userspace}", "kubeProxyMode userspace: use nftables"),
         ("networking: {ipFamily: ipv6}", "ipFamily ipv6: use ipv4, or dual"),
         ("networking: {podSubnet: 10.88.0.0/15}", "podSubnet 10.88.0.0/15: it overlaps 10.89.0.0/24"),
         ("networking: {serviceSubnet: 10.244.8.0/24}", "it overlaps serviceSubnet 10.244.8.0/24"),

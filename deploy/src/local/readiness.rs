@@ -72,13 +72,14 @@ impl Waiter {
         self.require_all(self.poll_servers(servers, servers.len())?.len(), servers.len(), "servers were ready")
     }
 
-    /// Waits until all of `nodes` are Ready.
+    /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node may still lack the network that the user installs.
     pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
+        let needs_network = !self.spec.settings.disable_default_cni;
         let ready = self.poll("nodes Ready", nodes, nodes.len(), async move |nodes| {
             // A server that is starting may refuse the request.
             let listed = client.list::<Value>(NODES, "", &ListParams::default()).await.map(|list| list.items).unwrap_or_default();
-            let ready: BTreeSet<&str> = listed.iter().filter_map(name_if_ready).collect();
+            let ready: BTreeSet<&str> = listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
             // After a restart of the cluster, a Node is still Ready from the last run before its kubelet has started.
             let checks = nodes.iter().map(async |node| ready.contains(node.name.as_str()) && has_kubelet(node).await);
             futures::future::join_all(checks).await
@@ -143,9 +144,10 @@ impl Waiter {
     }
 }
 
-fn name_if_ready(node: &Value) -> Option<&str> {
-    let mut conditions = node["status"]["conditions"].as_array()?.iter();
-    let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+fn name_if_ready(node: &Value, needs_network: bool) -> Option<&str> {
+    let ready = node["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "Ready")?;
+    let lacks_network = ready["message"].as_str().is_some_and(|message| message.contains("NetworkPluginNotReady"));
+    let is_ready = ready["status"] == "True" || (lacks_network && !needs_network);
     node["metadata"]["name"].as_str().filter(|_| is_ready)
 }
 

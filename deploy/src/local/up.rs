@@ -73,10 +73,14 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
         waiter.nodes(&nodes)
     })?;
     addons::apply(paths, spec)?;
+    let state = if spec.settings.disable_default_cni { "registered" } else { "Ready" };
     let mut summary = vec![
         format!("{} servers ready after {:.1} s", servers.len(), servers_after.as_secs_f32()),
-        format!("{} nodes Ready after {:.1} s", nodes.len(), began.elapsed().as_secs_f32()),
+        format!("{} nodes {state} after {:.1} s", nodes.len(), began.elapsed().as_secs_f32()),
     ];
+    if spec.settings.disable_default_cni {
+        summary.push("disableDefaultCNI is set, so a node is NotReady until it has a CNI network".to_owned());
+    }
     if replaced > 0 {
         summary.push(format!("{replaced} nodes ran another version and were restarted with this one"));
     }

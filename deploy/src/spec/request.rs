@@ -85,8 +85,9 @@ impl ClusterSpec {
         found
     }
 
-    fn fixed_values(&self) -> [(&'static str, String); 8] {
+    fn fixed_values(&self) -> [(&'static str, String); 11] {
         let Settings { pod_cidr, pod_cidr_v6, service_cidr, service_cidr_v6, dns_domain, api_address, .. } = &self.settings;
+        let state = |is_disabled: bool| if is_disabled { "off" } else { "on" }.to_owned();
         [
             ("--servers", self.servers.to_string()),
             ("--agents", self.agents.to_string()),
@@ -94,6 +95,9 @@ impl ClusterSpec {
             ("--ip-family", if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned()),
             ("podSubnet", self.ip_family.networks(pod_cidr, pod_cidr_v6)),
             ("serviceSubnet", self.ip_family.networks(service_cidr, service_cidr_v6)),
+            ("disableDefaultCNI", self.settings.disable_default_cni.to_string()),
+            ("the Service proxy", state(self.settings.disable_service_proxy)),
+            ("the cluster DNS", state(self.settings.disable_cluster_dns)),
             ("dnsDomain", dns_domain.clone()),
             ("apiServerAddress", api_address.to_string()),
         ]

@@ -1,4 +1,4 @@
-//! Cluster-wide settings that only a configuration file changes: CIDRs, DNS, and the API server's address, names and flags.
+//! Cluster-wide settings that only a configuration file changes: networking, DNS, and the API server's address, names and flags.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +22,12 @@ pub struct Settings {
     pub service_cidr: String,
     /// IPv6 CIDR of Services; used by dual-stack clusters only.
     pub service_cidr_v6: String,
+    /// Whether the user installs a CNI network, which replaces the built-in pod network and its NetworkPolicies.
+    pub disable_default_cni: bool,
+    /// Whether the built-in Service proxy is switched off.
+    pub disable_service_proxy: bool,
+    /// Whether the built-in DNS server is switched off.
+    pub disable_cluster_dns: bool,
     /// DNS domain of Services and pods.
     pub dns_domain: String,
     /// Search domains of the nodes, if they replace the default ones.
@@ -41,6 +47,9 @@ impl Default for Settings {
             pod_cidr_v6: POD_CIDR_V6.to_owned(),
             service_cidr: SERVICE_CIDR.to_owned(),
             service_cidr_v6: SERVICE_CIDR_V6.to_owned(),
+            disable_default_cni: false,
+            disable_service_proxy: false,
+            disable_cluster_dns: false,
             dns_domain: CLUSTER_DOMAIN.to_owned(),
             dns_search: None,
             api_address: Ipv4Addr::LOCALHOST.into(),

@@ -69,6 +69,7 @@ pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: Stri
         pod_uid: model::uid(pod).to_owned(),
         pod_name: model::name(pod).to_owned(),
         pod_namespace: model::namespace(pod).to_owned(),
+        annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         attempt,
         hostname: names::kernel_hostname(options, pod)?,
         host_network: model::host_network(pod),

@@ -66,6 +66,8 @@ pub struct SandboxConfig {
     pub pod_name: String,
     /// Namespace of the pod.
     pub pod_namespace: String,
+    /// Annotations of the pod.
+    pub annotations: BTreeMap<String, String>,
     /// Counts up when the sandbox of one pod is made again.
     pub attempt: u32,
     /// Host name inside the pod.

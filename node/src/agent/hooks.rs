@@ -5,9 +5,9 @@ use std::{net::IpAddr, sync::Arc};
 use kontiki_kubelet::runtime::embedded;
 use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
 
-/// Makes a pod wait for the rules of the NetworkPolicies that select it.
-pub(super) fn isolate(policies: &Arc<Policies>) -> kontiki_kubelet::Isolate {
-    let policies = Arc::clone(policies);
+/// Makes a pod wait for the rules of the NetworkPolicies that select it, if they are enforced.
+pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isolate {
+    let Some(policies) = policies else { return Arc::new(|_, _| Box::pin(async { true })) };
     Arc::new(move |pod, addresses| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         if !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default()) {

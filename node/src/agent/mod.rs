@@ -15,6 +15,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use kontiki_client::{
     Client,
+    events::Recorder,
     https::{HttpsConfig, HttpsTransport},
 };
 use kontiki_kubelet::{
@@ -29,7 +30,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::certificate_rotation::warn_if_rotation_is_ignored;
-pub use self::options::Options;
+pub use self::options::{Disabled, Options};
 use crate::{
     client,
     files::{self, read_text},
@@ -77,12 +78,15 @@ pub(crate) async fn run_with(
     std::fs::create_dir_all(&options.data_dir).with_context(|| format!("create {}", options.data_dir.display()))?;
     files::restrict(&options.data_dir);
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
-    let runtime = Arc::new(start_runtime(&options, hierarchies, ranges, configuration.pulls_max).await?);
+    let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
+    let runtime = Arc::new(start_runtime(&options, hierarchies, ranges, recorder, configuration.pulls_max).await?);
     let programs_routes = options.pod_routes.is_enabled(has_external_network(&options));
+    let routes_pods = programs_routes || !has_external_network(&options);
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
     let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
-    let policies = Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel);
+    let policies = (!options.disabled.network_policy)
+        .then(|| Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel));
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
         runtime: runtime.clone(),
@@ -97,7 +101,7 @@ pub(crate) async fn run_with(
         capacity,
         cluster_dns: pod_nameservers(&configuration, options.cluster_dns),
         cluster_domain: options.cluster_domain.clone(),
-        isolate: hooks::isolate(&policies),
+        isolate: hooks::isolate(policies.clone()),
         listen: (wildcard_address(&options.node_ips), options.port).into(),
         certificate: Arc::new(move || certificate.now()),
         client_ca_pem: client_ca.unwrap_or(ca),
@@ -112,7 +116,10 @@ pub(crate) async fn run_with(
         node_name: options.node_name.clone(),
         node_addresses: options.node_ips.clone(),
         pod_cidr: options.cluster_cidr,
+        proxies_services: !options.disabled.service_proxy,
+        routes_pods,
         dns_address: options.cluster_dns,
+        serves_dns: !options.disabled.cluster_dns,
         cluster_domain: options.cluster_domain,
         upstream,
         dns_state_file: options.data_dir.join("dns.json"),
@@ -203,6 +210,7 @@ async fn start_runtime(
     options: &Options,
     hierarchies: Hierarchies,
     pod_ranges: watch::Receiver<Vec<PodRange>>,
+    recorder: Recorder,
     pulls_max: usize,
 ) -> Result<embedded::Embedded> {
     let images = Arc::new(ImageStore::open(&image_directory(&options.data_dir)).context("open the image store")?);
@@ -223,13 +231,15 @@ async fn start_runtime(
         forget: hooks::flush_conntrack(options.node_ips.clone()),
         node_addresses: options.node_ips.clone(),
         pod_ranges,
+        cni: options.cni.clone(),
+        recorder,
     };
     embedded::Embedded::start(runtime).await.context("start the container runtime")
 }
 
 /// Whether something other than the built-in pod network connects the pods.
-fn has_external_network(_options: &Options) -> bool {
-    false
+fn has_external_network(options: &Options) -> bool {
+    options.cni.is_some()
 }
 
 /// The listen address that covers all of the node's addresses.

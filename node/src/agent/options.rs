@@ -6,9 +6,20 @@ use std::{
     path::PathBuf,
 };
 
-use kontiki_kubelet::network::{load_balancers::LoopbackRange, routes::PodRoutes};
+use kontiki_kubelet::network::{cni, load_balancers::LoopbackRange, routes::PodRoutes};
 
 use crate::files::Pair;
+
+/// The built-in network components that are switched off.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Disabled {
+    /// The nftables rules for Services.
+    pub service_proxy: bool,
+    /// The enforcement of NetworkPolicies.
+    pub network_policy: bool,
+    /// The node's DNS server.
+    pub cluster_dns: bool,
+}
 
 /// Configuration of an agent.
 pub struct Options {
@@ -38,6 +49,10 @@ pub struct Options {
     pub cluster_dns: Ipv4Addr,
     /// The cluster's pod CIDRs, comma-separated.
     pub cluster_cidr: String,
+    /// CNI plugins that replace the built-in pod network.
+    pub cni: Option<cni::Options>,
+    /// What the pod network or an add-on provides instead.
+    pub disabled: Disabled,
     /// Whether the agent programs the routes to other nodes' pod CIDRs.
     pub pod_routes: PodRoutes,
     /// DNS suffix of Services and pods.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_api::resources::NODES;
 use kontiki_client::{Client, https::HttpsConfig};
+use kontiki_kubelet::network::cni;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -46,7 +47,7 @@ pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Times
         let reason = match service::status(role).await?.phase {
             Phase::Exited => return Ok(Outcome::Exited(unit::failure_cause(&service::log(role, started).await))),
             Phase::Starting => "it is starting".to_owned(),
-            Phase::Running => match tokio::time::timeout(PROBE_TIMEOUT, probe(layout, join_url)).await {
+            Phase::Running => match tokio::time::timeout(PROBE_TIMEOUT, probe(layout, join_url, progress)).await {
                 Ok(Ok(name)) => return Ok(Outcome::Ready(name)),
                 Ok(Err(error)) => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
                 Err(_) => "the API does not respond".to_owned(),
@@ -65,7 +66,7 @@ pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Times
 }
 
 /// Queries the API with the node's certificate, which a server has too.
-async fn probe(layout: &Layout, join_url: Option<&str>) -> Result<String> {
+async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> Result<String> {
     let (directory, pki) = (layout.state_dir(), layout.state_dir().join("pki"));
     let state = State::read(&directory)?.with_context(|| format!("{} has no node.json", directory.display()))?;
     let servers = match layout.role {
@@ -86,7 +87,7 @@ async fn probe(layout: &Layout, join_url: Option<&str>) -> Result<String> {
     }
     if layout.is_node {
         let node: Value = client.get(NODES, "", &state.name).await.context("the node has not registered")?;
-        check_ready(&node)?;
+        check_ready(&node, progress)?;
     }
     Ok(state.name)
 }
@@ -97,9 +98,15 @@ fn failed_checks(text: &str) -> String {
     if failed.is_empty() { text.to_owned() } else { format!("/readyz fails for {}", failed.join(", ")) }
 }
 
-fn check_ready(node: &Value) -> Result<()> {
+/// Accepts a node that only lacks its CNI network, which is usually installed through the API afterwards.
+fn check_ready(node: &Value, progress: Progress) -> Result<()> {
     let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
     let ready = conditions.find(|condition| condition["type"] == "Ready").context("the node has not reported its status")?;
-    ensure!(ready["status"] == "True", "the node is not Ready: {}", ready["message"].as_str().unwrap_or_default());
+    let message = ready["message"].as_str().unwrap_or_default();
+    if message.contains(cni::NOT_INITIALIZED) {
+        progress(&format!("The node is NotReady until it has a CNI network: {message}"));
+        return Ok(());
+    }
+    ensure!(ready["status"] == "True", "the node is not Ready: {message}");
     Ok(())
 }

@@ -12,7 +12,10 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::cidr::Cidr;
 use kontiki_deploy::files::remove_if_exists;
-use kontiki_kubelet::{network::pod::host_interface, root_dir};
+use kontiki_kubelet::{
+    network::{cni, pod::host_interface},
+    root_dir,
+};
 
 use super::{
     Progress,
@@ -61,7 +64,7 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
     });
     if layout.is_node && containers::sandbox_root(layout).exists() {
         progress("Removing containers, mounts and network settings...");
-        remove_node(layout, state.as_ref()).await?;
+        remove_node(layout, state.as_ref(), progress).await?;
     }
     if layout.is_node && layout.agent_dir().join("kubelet").exists() {
         remove_if_empty(Path::new(root_dir::PLACE));
@@ -93,10 +96,14 @@ fn lock(directory: &Path) -> Result<Option<File>> {
     }
 }
 
-async fn remove_node(layout: &Layout, state: Option<&State>) -> Result<()> {
+async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress) -> Result<()> {
     let health = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(), Duration::from_secs(1));
     ensure!(health.is_err(), "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first");
     containers::terminate(layout).await?;
+    // A network that was removed first must not prevent the removal of the node.
+    for error in cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await {
+        progress(&format!("Ignoring an error: {error:#}"));
+    }
     let sandboxes = containers::sandbox_root(layout);
     let veths = list(&sandboxes)?.into_iter().map(|sandbox| host_interface(file_name(&sandbox)));
     let settings = state.map(|state| &state.settings);

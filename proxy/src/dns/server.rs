@@ -41,6 +41,11 @@ const LOOK_PERIOD: Duration = Duration::from_secs(2);
 /// which alone can end the pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
+    if !options.serves_dns {
+        // A server that was killed has left its address. Deleting an absent one fails.
+        let _ = set_address("del", address).await;
+        return;
+    }
     let cluster = ClusterDns { domain: options.cluster_domain.to_lowercase(), address: address.into() };
     let router = Router::new(options.upstream.clone());
     let resolver = Arc::new(Resolver { index, domain: cluster.domain.clone(), server: cluster.address, router });

@@ -304,7 +304,7 @@ impl Table {
 }
 
 /// The table of a family, as the kernel's language has it.
-fn name(family: Family) -> String {
+pub(crate) fn name(family: Family) -> String {
     format!("{} kontiki-policies", base::word(family))
 }
 

@@ -22,7 +22,7 @@ fn around() -> NodeContext {
         node: Arc::new(node),
         node_addresses,
         pod_cidr: "10.244.0.0/16".into(),
-        dns_address: "10.96.0.10".parse().unwrap(),
+        dns_address: "10.96.0.10".parse().ok(),
         loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
     }
 }
@@ -213,7 +213,7 @@ fn whole(services: &[(Value, Value)]) -> String {
     for (number, (extra, endpoints)) in services.iter().enumerate() {
         state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), endpoints.clone()))]);
     }
-    state.whole(&base(Family::V4, "10.244.0.0/16"))
+    state.whole(&base(Family::V4, "10.244.0.0/16", true))
 }
 
 #[test]
@@ -237,8 +237,8 @@ fn the_kernel_takes_every_kind_of_service() {
         // Each as a transaction of its own, as the proxy does it.
         script += &format!("nft -f - <<'END'\n{full}END\nnft -f - <<'END'\n{empty}END\nnft -f - <<'END'\n{again}END\n");
     }
-    in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16")), &script);
-    in_a_kernel(&State::new("ip6 kontiki").whole(&base(Family::V6, "")), "true");
+    in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16", true)), &script);
+    in_a_kernel(&State::new("ip6 kontiki").whole(&base(Family::V6, "", true)), "true");
     in_a_kernel(&whole(&[(json!({"nodePort": 30080}), two())]), "nft list ruleset");
 }
 
@@ -320,7 +320,7 @@ fn loopback_load_balancers_answer_over_tcp_and_udp_or_refuse() {
     let mut state = State::new("ip kontiki");
     state.change(vec![(key("web"), fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])))]);
     let refusal = refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
-    let script = state.whole(&(base(Family::V4, "10.244.0.0/16") + &refusal));
+    let script = state.whole(&(base(Family::V4, "10.244.0.0/16", true) + &refusal));
     // The address that refused connections are translated to has a listener on port 8080.
     let expected = [
         "127.25.43.1:80:1 10.244.0.3",

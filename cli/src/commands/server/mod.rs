@@ -126,7 +126,10 @@ async fn run_in_cluster(
 ) -> Result<()> {
     let cancel = super::until_signal()?;
     options::validate(arguments)?;
-    arguments.node.validate()?;
+    // On a local node, the environment has settings that only make sense with the flags of the separate agent.
+    if agent_runtime.is_some() {
+        arguments.node.validate()?;
+    }
     options.backups.check()?;
     let mut private_paths = options.private_paths();
     private_paths.extend(arguments.join.token_file.iter().chain(&arguments.audit_log_path).cloned());

@@ -16,7 +16,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use super::{cgroup::Hierarchies, paths::Paths};
 use crate::{
     files::create_directory,
-    spec::{ClusterSpec, Mount, NodeRoot},
+    spec::{CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, Mount, NodeRoot},
 };
 
 /// Checks that the source of every `extraMounts` entry exists.
@@ -37,6 +37,9 @@ pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mount
     match spec.node_root {
         NodeRoot::Host => host::enter(paths, node, &mounts)?,
         NodeRoot::Private => private::enter(paths, node, &mounts, setting_mounts)?,
+    }
+    if spec.settings.disable_default_cni {
+        [CNI_CONF_DIR, CNI_BIN_DIRS[0]].iter().try_for_each(|directory| create_directory(Path::new(directory)))?;
     }
     // A new mount shows the root of the node's cgroup namespace, so the node cannot change the host's cgroups.
     unified.map_or(Ok(()), |at| {

@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use super::{keys::ENCRYPTION, registries};
 use crate::{
     local::{addons, egress, forwarder::load_balancer::Range, paths::Paths},
-    spec::{API_PORT, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, STORE_CLIENT_PORT, STORE_PEER_PORT},
+    spec::{
+        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, STORE_CLIENT_PORT, STORE_PEER_PORT,
+    },
 };
 
 /// The settings that depend on how a node becomes a member.
@@ -83,6 +85,7 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         "registries-file": etc.join(registries::FILE),
         "image-proxy": egress::image_proxy(),
     });
+    let settings = merged(settings, network(spec));
     merged(merged(settings, process_runtime(paths, spec)), identity)
 }
 
@@ -93,4 +96,23 @@ fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
         Some(false) => json!({ "enable-process-runtime": false }),
         None => json!({}),
     }
+}
+
+/// The agent's flags for the parts of the network that the cluster's configuration replaces. The others have no key, so that the
+/// environment can set them.
+fn network(spec: &ClusterSpec) -> Value {
+    let (settings, mut flags) = (&spec.settings, json!({}));
+    if settings.disable_default_cni {
+        flags = json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") });
+    }
+    for (flag, is_set) in [
+        ("disable-network-policy", settings.disable_default_cni),
+        ("disable-service-proxy", settings.disable_service_proxy),
+        ("disable-cluster-dns", settings.disable_cluster_dns),
+    ] {
+        if is_set {
+            flags[flag] = json!(true);
+        }
+    }
+    flags
 }

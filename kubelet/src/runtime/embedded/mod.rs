@@ -12,6 +12,7 @@ mod container;
 mod devices;
 mod exec;
 mod names;
+mod network;
 mod pod_routes;
 mod process;
 mod records;
@@ -37,6 +38,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use kontiki_client::events::Recorder;
 use kontiki_shim::protocol::Request;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
@@ -52,6 +54,7 @@ use crate::{
     images::{Found, ImageRecord, ImageStore, Puller},
     network::{
         addresses::{Addresses, PodRange},
+        cni,
         host_ports::HostPort,
     },
 };
@@ -84,6 +87,10 @@ pub struct Options {
     pub node_addresses: Vec<IpAddr>,
     /// Addresses for pods, once the node has some: a pod gets one of each range.
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
+    /// CNI plugins that connect new pods instead of the built-in pod network.
+    pub cni: Option<cni::Options>,
+    /// Records the failures of CNI plugins that no call returns.
+    pub recorder: Recorder,
     /// Address of the cluster's DNS server, which every node has.
     pub cluster_dns: Ipv4Addr,
     /// LoadBalancer addresses in 127.0.0.0/8, which pods send to the node.
@@ -102,6 +109,9 @@ struct Shared {
     options: Options,
     state: Arc<State>,
     addresses: Mutex<Addresses>,
+    cni: Arc<cni::Manager>,
+    /// `None` with the built-in pod network.
+    cni_network: Option<Arc<cni::Watcher>>,
     /// Users of the node that pods have for themselves, the first of each.
     users: Mutex<BTreeSet<u32>>,
     /// Held while the table of the node's ports is replaced.
@@ -129,7 +139,14 @@ impl Embedded {
         made.map_err(|error| failed("start the runtime", error))?;
         let shown = shim_binary::show(&options.shim, &options.run.join("program"));
         options.shim = shown.map_err(|error| failed("protect the shim", format!("{error:#}")))?;
+        let timeout = options.cni.as_ref().map_or(cni::DEFAULT_TIMEOUT, |cni| cni.timeout);
+        let cni_network = match options.cni.clone() {
+            Some(cni) => Some(cni::Watcher::start(cni, options.pod_ranges.clone()).await),
+            None => None,
+        };
         let shared = Shared {
+            cni: cni::Manager::open(&options.data, timeout, Some(options.recorder.clone())),
+            cni_network,
             options,
             state: Arc::new(State::new()),
             addresses: Mutex::default(),
@@ -138,6 +155,7 @@ impl Embedded {
         };
         let runtime = Self { shared: Arc::new(shared) };
         runtime.restore().await?;
+        tokio::spawn(Arc::clone(&runtime.shared.cni).maintain());
         tokio::spawn(runtime.clone().keep_ports());
         tokio::spawn(runtime.clone().maintain_routes());
         Ok(runtime)

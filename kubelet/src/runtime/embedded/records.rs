@@ -39,6 +39,9 @@ pub struct SandboxRecord {
     /// Address of the other family, if it has one.
     #[serde(default)]
     pub second_address: Option<IpAddr>,
+    /// Whether CNI plugins connect it; they also assign its addresses.
+    #[serde(default)]
+    pub uses_cni: bool,
     /// Group of the pod.
     pub cgroup: String,
     /// Folder of the pod's logs.
@@ -56,6 +59,11 @@ pub struct SandboxRecord {
 }
 
 impl SandboxRecord {
+    /// Whether it is on the built-in pod network.
+    pub fn has_veth(&self) -> bool {
+        self.address.is_some() && !self.uses_cni
+    }
+
     /// Its addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.address.into_iter().chain(self.second_address)

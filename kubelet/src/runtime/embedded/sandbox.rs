@@ -22,10 +22,7 @@ use super::{
 };
 use crate::{
     cgroups::table,
-    network::{
-        host_ports,
-        pod::{self, Connection},
-    },
+    network::{host_ports, pod},
     runtime::{RuntimeError, SandboxConfig},
 };
 
@@ -55,7 +52,8 @@ impl Embedded {
         }
         let id = names::identifier();
         let first_user = if config.own_users { Some(self.take_users()?) } else { None };
-        let addresses = if config.host_network { Ok(Vec::new()) } else { self.take_addresses(&id) };
+        let uses_cni = !config.host_network && self.shared.cni_network.is_some();
+        let addresses = if config.host_network || uses_cni { Ok(Vec::new()) } else { self.take_addresses(&id) };
         let addresses = addresses.inspect_err(|_| self.free_users(first_user))?;
         let mut record = SandboxRecord {
             id: id.clone(),
@@ -68,6 +66,7 @@ impl Embedded {
             host_network: config.host_network,
             address: addresses.first().copied(),
             second_address: addresses.get(1).copied(),
+            uses_cni,
             cgroup: config.cgroup_parent.clone(),
             log_directory: config.log_directory.clone(),
             created_at: now(),
@@ -117,33 +116,21 @@ impl Embedded {
         let (state, id) = (self.shared.state.clone(), record.id.clone());
         let started = self.shim(&record.id).start(&self.shared.options.shim, &settings, move || state.shim_ended(&id)).await;
         record.shim_pid = started.map_err(|error| failed("start shim", error))?;
-        let connection = record.address.map(|_| Connection {
-            host_interface: pod::host_interface(&record.id),
-            namespace: format!("/proc/{}/ns/net", record.shim_pid).into(),
-            addresses: record.addresses().collect(),
-            node_addresses: self.shared.options.node_addresses.clone(),
-            load_balancers: self.shared.options.load_balancers,
-        });
+        self.connect_network(record, config).await?;
         let whole = record.clone();
-        blocking("set up the pod network", move || {
-            if let Some(connection) = connection {
-                pod::connect(connection)?;
-            }
-            Ok(records::write(&folder, &whole)?)
-        })
-        .await?;
+        blocking("create sandbox", move || Ok(records::write(&folder, &whole)?)).await?;
         let id = record.id.clone();
         let has_ports = !record.host_ports.is_empty();
         self.shared.state.add_sandbox(record.clone(), true);
         if has_ports {
-            self.sync_host_ports(Some(pod::host_interface(&id))).await?;
+            self.sync_host_ports(Some(record.clone())).await?;
         }
         self.listen(id);
         Ok(())
     }
 
-    /// Makes the node's ports lead where the sandboxes that are there want them.
-    async fn sync_host_ports(&self, interface: Option<String>) -> Result<(), RuntimeError> {
+    /// Makes the node's ports lead where the sandboxes that are there want them; `added` is one that is new.
+    async fn sync_host_ports(&self, added: Option<SandboxRecord>) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         blocking("set up host ports", move || {
             // One at a time: the last word counts.
@@ -152,8 +139,10 @@ impl Embedded {
             let has_v6 = options.node_addresses.iter().any(IpAddr::is_ipv6);
             host_ports::apply(&host_ports::ruleset(&ports, has_v6, options.cluster_dns, options.load_balancers))?;
             // Not before the rules are there that keep the pod from the node's loopback.
-            if let Some(interface) = interface {
-                host_ports::allow_loopback(&interface)?;
+            if let Some(added) = added {
+                if added.has_veth() {
+                    host_ports::allow_loopback(&pod::host_interface(&added.id))?;
+                }
                 (options.forget)(&ports);
             }
             Ok(())
@@ -186,12 +175,14 @@ impl Embedded {
 
     /// Hears from the shim until it ends.
     fn listen(&self, id: String) {
-        let (shim, state) = (self.shim(&id), self.shared.state.clone());
+        let (shim, state, cni) = (self.shim(&id), self.shared.state.clone(), self.shared.cni.clone());
         tokio::spawn(async move {
             if let Err(error) = shim.listen(|status| state.heard(status)).await {
                 tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
             }
             state.shim_ended(&id);
+            // The kubelet does not stop the sandbox of a terminated pod whose shim has died.
+            cni.release(&id).await;
         });
     }
 
@@ -249,9 +240,9 @@ impl Embedded {
 
     /// Takes network, group and processes away; records stay.
     async fn clear_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
-        let (runtime, record) = (self.clone(), record.clone());
+        let (runtime, id, record) = (self.clone(), &record.id, record.clone());
         blocking("stop sandbox", move || {
-            if record.address.is_some() {
+            if record.has_veth() {
                 pod::disconnect(pod::host_interface(&record.id))?;
             }
             // Whatever the shim did not end, or could not any more.
@@ -261,7 +252,9 @@ impl Embedded {
             runtime.shared.addresses.lock().give_back(record.addresses(), &record.id);
             Ok(())
         })
-        .await
+        .await?;
+        self.shared.cni.release(id).await;
+        Ok(())
     }
 
     /// Removes a stopped sandbox and its containers.
@@ -321,6 +314,7 @@ impl Embedded {
             self.shared.state.add_sandbox(record, alive);
             self.restore_containers(&folder);
             if alive {
+                self.shared.cni.adopt(&id);
                 self.listen(id);
             } else {
                 self.shared.state.shim_ended(&id);

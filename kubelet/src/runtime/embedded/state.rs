@@ -80,10 +80,10 @@ impl State {
             .collect()
     }
 
-    /// Sandboxes that have addresses of their own, with these.
+    /// Sandboxes on the built-in pod network, with their addresses.
     pub fn connected(&self) -> Vec<(String, Vec<std::net::IpAddr>)> {
         let tables = self.tables.lock();
-        let ready = tables.sandboxes.values().filter(|entry| entry.ready && entry.record.address.is_some());
+        let ready = tables.sandboxes.values().filter(|entry| entry.ready && entry.record.has_veth());
         ready.map(|entry| (entry.record.id.clone(), entry.record.addresses().collect())).collect()
     }
 

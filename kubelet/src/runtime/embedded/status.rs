@@ -13,18 +13,10 @@ impl Embedded {
         let process = self.shared.options.process_hidden_paths.is_some().then_some(PROCESS_HANDLER);
         RuntimeStatus {
             runtime_not_ready: None,
-            network_not_ready: self.check_network().err(),
+            network_not_ready: self.network_problem().map(NotReady::network),
             handlers: ["", "runc"].into_iter().chain(process).map(handler).collect(),
             supplemental_groups_policy: true,
         }
-    }
-
-    /// The network is ready once the node has a pod CIDR.
-    fn check_network(&self) -> Result<(), NotReady> {
-        if self.shared.options.pod_ranges.borrow().is_empty() {
-            return Err(NotReady::network("the node has no pod addresses yet"));
-        }
-        Ok(())
     }
 }
 

@@ -1,0 +1,67 @@
+//! The flags that replace parts of a node's built-in network: CNI plugins, and switches for the proxy, policies and DNS.
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_kubelet::network::cni;
+use kontiki_node::agent;
+
+const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct NetworkFlags {
+    /// Connect pods with CNI plugins, configured in this directory, such as /etc/cni/net.d [default: the built-in pod network]
+    #[arg(long, value_name = "DIRECTORY", env = "KONTIKI_CNI_CONF_DIR")]
+    cni_conf_dir: Option<PathBuf>,
+    /// Directories of the CNI plugins, comma-separated [default: /opt/cni/bin]
+    #[arg(long, value_name = "DIRECTORIES", value_delimiter = ',', env = "KONTIKI_CNI_BIN_DIR")]
+    cni_bin_dir: Vec<PathBuf>,
+    /// Time after which a CNI plugin is killed [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::general::duration, env = "KONTIKI_CNI_TIMEOUT")]
+    cni_timeout: Option<Duration>,
+    /// Leave Services to kube-proxy or to the CNI network
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_SERVICE_PROXY")]
+    disable_service_proxy: bool,
+    /// Do not enforce NetworkPolicies
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_NETWORK_POLICY")]
+    disable_network_policy: bool,
+    /// Run no DNS server, so that the endpoints of the Service kube-system/kube-dns receive the pods' queries
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_CLUSTER_DNS")]
+    disable_cluster_dns: bool,
+}
+
+impl NetworkFlags {
+    pub fn disabled(&self) -> agent::Disabled {
+        agent::Disabled {
+            service_proxy: self.disable_service_proxy,
+            network_policy: self.disable_network_policy,
+            cluster_dns: self.disable_cluster_dns,
+        }
+    }
+
+    /// `None` for the built-in pod network. The directories need not exist yet.
+    pub fn cni(&self) -> Result<Option<cni::Options>> {
+        let Some(conf_dir) = &self.cni_conf_dir else {
+            ensure!(self.cni_bin_dir.is_empty(), "--cni-bin-dir requires --cni-conf-dir");
+            ensure!(self.cni_timeout.is_none(), "--cni-timeout requires --cni-conf-dir");
+            return Ok(None);
+        };
+        let directory = |flag: &str, path: &PathBuf| {
+            ensure!(path.is_dir() || !path.exists(), "{flag} {}: not a directory", path.display());
+            std::path::absolute(path).context(flag.to_owned())
+        };
+        let mut bin_dirs = self.cni_bin_dir.iter().map(|path| directory("--cni-bin-dir", path)).collect::<Result<Vec<_>>>()?;
+        if bin_dirs.is_empty() {
+            bin_dirs.push(DEFAULT_BIN_DIR.into());
+        }
+        ensure!(
+            std::env::join_paths(&bin_dirs).is_ok(),
+            "--cni-bin-dir: a path cannot contain ':'; separate directories with commas"
+        );
+        let timeout = self.cni_timeout.unwrap_or(cni::DEFAULT_TIMEOUT);
+        ensure!(!timeout.is_zero(), "--cni-timeout must be more than 0s");
+        let filters_bridges = !self.disable_service_proxy || !self.disable_network_policy;
+        Ok(Some(cni::Options { conf_dir: directory("--cni-conf-dir", conf_dir)?, bin_dirs, timeout, filters_bridges }))
+    }
+}

@@ -1,0 +1,96 @@
+//! The attachment of one sandbox to a network: its stored record, and ADD, CHECK and DEL along the chain of plugins.
+
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result};
+use kontiki_client::events::ObjectReference;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{
+    config::{Network, Version},
+    netns,
+    plugin::Invocation,
+};
+use crate::network::pod::INTERFACE;
+
+/// Everything that DEL needs, as it was at the time of ADD.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attachment {
+    /// The sandbox's ID.
+    pub id: String,
+    pub pod: ObjectReference,
+    pub network: Network,
+    pub bin_dirs: Vec<PathBuf>,
+    pub runtime_config: Map<String, Value>,
+    /// The last plugin's result; `None` unless ADD has succeeded.
+    pub result: Option<Value>,
+    /// Positions of the plugins whose DEL has succeeded.
+    pub deleted: BTreeSet<usize>,
+    /// How often DEL has failed.
+    pub failures: u32,
+    /// When it first did, in seconds since the epoch.
+    pub first_failure: Option<i64>,
+}
+
+impl Attachment {
+    fn invocation(&self, command: &'static str, timeout: Duration) -> Invocation<'_> {
+        let (id, ObjectReference { namespace, name, uid, .. }) = (&self.id, &self.pod);
+        let arguments = format!(
+            "IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_INFRA_CONTAINER_ID={id};K8S_POD_UID={uid}"
+        );
+        // The namespace is gone after a reboot, and when DEL is retried.
+        let netns = Some(netns::path(id)).filter(|path| netns::is_pinned(path)).unwrap_or_default();
+        let environment = vec![
+            ("CNI_CONTAINERID", id.clone()),
+            ("CNI_NETNS", netns.display().to_string()),
+            ("CNI_IFNAME", INTERFACE.to_owned()),
+            ("CNI_ARGS", arguments),
+        ];
+        Invocation { command, bin_dirs: &self.bin_dirs, environment, timeout }
+    }
+
+    /// Runs ADD until a plugin fails, and returns the last plugin's result.
+    pub async fn add(&self, timeout: Duration) -> Result<Value> {
+        let (invocation, mut result) = (self.invocation("ADD", timeout), None);
+        for plugin in &self.network.plugins {
+            let input = self.network.input(plugin, &self.runtime_config, result.as_ref());
+            let output = invocation.run(plugin.kind(), &input).await?;
+            let object = serde_json::from_slice(&output);
+            let object = object.with_context(|| format!("plugin type={:?} returned an invalid result", plugin.kind()))?;
+            result = Some(Value::Object(object));
+        }
+        result.context("the network has no plugins")
+    }
+
+    /// Runs CHECK until a plugin fails, if the network allows it.
+    pub async fn check(&self, timeout: Duration) -> Result<()> {
+        if self.network.disable_check || self.network.version < Version::CHECK || self.result.is_none() {
+            return Ok(());
+        }
+        let invocation = self.invocation("CHECK", timeout);
+        for plugin in &self.network.plugins {
+            invocation.run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, self.result.as_ref())).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs DEL in reverse order for the plugins that still need it, and returns the first error.
+    ///
+    /// The specification stops at an error. This continues, so that a broken plugin cannot hold the address that another assigned.
+    pub async fn delete(&mut self, timeout: Duration) -> Result<()> {
+        let (invocation, mut deleted, mut outcome) = (self.invocation("DEL", timeout), self.deleted.clone(), Ok(()));
+        let previous = self.result.as_ref().filter(|_| self.network.version >= Version::CHECK);
+        for (position, plugin) in self.network.plugins.iter().enumerate().rev() {
+            if deleted.contains(&position) {
+                continue;
+            }
+            match invocation.run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, previous)).await {
+                Ok(_) => deleted.extend([position]),
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        self.deleted = deleted;
+        outcome
+    }
+}

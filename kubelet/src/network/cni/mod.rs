@@ -1,0 +1,40 @@
+//! Pod networking through CNI plugins, for the embedded runtime.
+//!
+//! The [`Watcher`] reads the network configuration and reports whether the network is ready. The [`Manager`] runs the plugins for
+//! each sandbox. <https://www.cni.dev/docs/spec/>
+//! Invariant: an attachment is on disk before its ADD starts and until each plugin's DEL has succeeded, so that DEL follows a
+//! failure, a timeout, a crash, a reboot or a change of the configuration.
+
+mod attachment;
+mod config;
+mod manager;
+mod netns;
+mod plugin;
+mod result;
+mod runtime_config;
+mod watcher;
+
+use std::{path::PathBuf, time::Duration};
+
+pub use self::{
+    manager::{Added, Manager},
+    watcher::Watcher,
+};
+
+/// Start of the node's `NetworkReady` message until a usable configuration is installed. containerd uses the same text.
+pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
+/// How long a plugin may run by default.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Where the network configuration and the plugins are.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Directory of the network configuration; it may appear later.
+    pub conf_dir: PathBuf,
+    /// Absolute paths of the directories that are searched for plugins, in order.
+    pub bin_dirs: Vec<PathBuf>,
+    /// Time after which a plugin is killed.
+    pub timeout: Duration,
+    /// Whether bridged packets must pass nftables, as the service proxy and NetworkPolicies require.
+    pub filters_bridges: bool,
+}

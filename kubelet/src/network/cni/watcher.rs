@@ -1,0 +1,144 @@
+//! Polls the configuration directory and the plugins' STATUS, and reports whether pods can be added to the network.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use parking_lot::Mutex;
+use serde_json::Map;
+use tokio::sync::watch;
+
+use super::{
+    NOT_INITIALIZED, Options,
+    config::{Network, Version},
+    plugin::{self, Invocation},
+    runtime_config::IP_RANGES,
+};
+use crate::network::addresses::PodRange;
+
+const POLL_PERIOD: Duration = Duration::from_secs(1);
+/// How often STATUS runs, and how long it may take at most.
+const STATUS_PERIOD: Duration = Duration::from_secs(5);
+/// Plugins that connect a node's pods with a Linux bridge.
+const BRIDGE_PLUGINS: [&str; 2] = ["bridge", "flannel"];
+
+/// The current network of a node.
+pub struct Watcher {
+    pub(super) options: Options,
+    pub(super) pod_ranges: watch::Receiver<Vec<PodRange>>,
+    state: Mutex<Result<Arc<Network>, String>>,
+}
+
+/// The outcome of the latest STATUS.
+struct Status {
+    network: Arc<Network>,
+    at: Instant,
+    outcome: Result<(), String>,
+}
+
+impl Watcher {
+    /// Returns after the first poll, so that a restart does not make a working node NotReady. Polls until it is dropped.
+    pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodRange>>) -> Arc<Self> {
+        let watcher = Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(String::new())) });
+        let mut status = None;
+        watcher.poll(&mut status).await;
+        tokio::spawn(Self::run(Arc::downgrade(&watcher), status));
+        watcher
+    }
+
+    /// The message of the `NetworkReady` condition while the network is not ready.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        self.network().err()
+    }
+
+    pub(super) fn network(&self) -> Result<Arc<Network>, String> {
+        let network = self.state.lock().clone()?;
+        if network.has_capability(IP_RANGES) && self.pod_ranges.borrow().is_empty() {
+            return Err(format!("the network {:?} uses {IP_RANGES}, and the node has no pod CIDR yet", network.name));
+        }
+        Ok(network)
+    }
+
+    async fn run(watcher: Weak<Self>, mut status: Option<Status>) {
+        loop {
+            tokio::time::sleep(POLL_PERIOD).await;
+            let Some(watcher) = watcher.upgrade() else { return };
+            watcher.poll(&mut status).await;
+        }
+    }
+
+    async fn poll(&self, status: &mut Option<Status>) {
+        let options = self.options.clone();
+        let loaded = tokio::task::spawn_blocking(move || load(&options)).await.unwrap_or_else(|error| Err(error.into()));
+        let state = match loaded {
+            Ok(network) => self.check_status(network, status).await,
+            Err(error) => Err(format!("{NOT_INITIALIZED}: {error:#}")),
+        };
+        if *self.state.lock() == state {
+            return;
+        }
+        match &state {
+            Ok(network) => {
+                tracing::info!(network = network.name, "using the CNI network");
+                if self.options.filters_bridges && network.plugins.iter().any(|plugin| BRIDGE_PLUGINS.contains(&plugin.kind())) {
+                    filter_bridges();
+                }
+            }
+            Err(reason) => tracing::warn!(reason, "the pod network is not ready"),
+        }
+        *self.state.lock() = state;
+    }
+
+    async fn check_status(&self, network: Network, latest: &mut Option<Status>) -> Result<Arc<Network>, String> {
+        let status = match latest.take() {
+            Some(status) if *status.network == network && status.at.elapsed() < STATUS_PERIOD => status,
+            _ => {
+                let outcome = self.run_status(&network).await.map_err(|error| format!("{error:#}"));
+                Status { network: Arc::new(network), at: Instant::now(), outcome }
+            }
+        };
+        let status = latest.insert(status);
+        status.outcome.clone().map(|()| Arc::clone(&status.network))
+    }
+
+    async fn run_status(&self, network: &Network) -> Result<()> {
+        if network.version < Version::STATUS {
+            return Ok(());
+        }
+        let timeout = self.options.timeout.min(STATUS_PERIOD);
+        let invocation = Invocation { command: "STATUS", bin_dirs: &self.options.bin_dirs, environment: Vec::new(), timeout };
+        for plugin in &network.plugins {
+            invocation.run(plugin.kind(), &network.input(plugin, &Map::new(), None)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The network, if it is configured and its plugins are installed.
+fn load(options: &Options) -> Result<Network> {
+    let network = Network::load(&options.conf_dir)?;
+    let network = network.with_context(|| format!("no network configuration in {}", options.conf_dir.display()))?;
+    network.plugins.iter().try_for_each(|plugin| plugin::find(&options.bin_dirs, plugin.kind()).map(drop))?;
+    Ok(network)
+}
+
+/// Makes packets between pods on one bridge pass nftables. Loading `br_netfilter` would affect every bridge of the machine, so that
+/// is left to the operator.
+fn filter_bridges() {
+    for tables in ["iptables", "ip6tables"] {
+        let sysctl = format!("/proc/sys/net/bridge/bridge-nf-call-{tables}");
+        let enabled =
+            fs::read_to_string(&sysctl).and_then(|value| if value.trim() == "1" { Ok(()) } else { fs::write(&sysctl, "1") });
+        if let Err(error) = enabled {
+            let error =
+                if error.kind() == ErrorKind::NotFound { "run `modprobe br_netfilter`".to_owned() } else { error.to_string() };
+            tracing::warn!(sysctl, error, "Services and NetworkPolicies do not work between the pods of this node");
+            return;
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Connects a sandbox to the built-in pod network or, through CNI plugins, to another one.
+
+use super::{Embedded, blocking, failed, records::SandboxRecord};
+use crate::{
+    network::pod::{self, Connection},
+    runtime::{RuntimeError, SandboxConfig},
+};
+
+impl Embedded {
+    /// Connects the network namespace of a sandbox's shim. Stores the addresses that plugins assign in `record`.
+    pub(super) async fn connect_network(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
+        let options = &self.shared.options;
+        if let Some(watcher) = self.shared.cni_network.as_ref().filter(|_| record.uses_cni) {
+            let added = self.shared.cni.add(watcher, &record.id, record.shim_pid, config, options.load_balancers).await;
+            let added = added.map_err(|error| failed("set up the pod network", error))?;
+            (record.address, record.second_address) = (added.addresses.first().copied(), added.addresses.get(1).copied());
+            if added.maps_ports {
+                record.host_ports.clear();
+            }
+        } else if record.has_veth() {
+            let connection = Connection {
+                host_interface: pod::host_interface(&record.id),
+                namespace: format!("/proc/{}/ns/net", record.shim_pid).into(),
+                addresses: record.addresses().collect(),
+                node_addresses: options.node_addresses.clone(),
+                load_balancers: options.load_balancers,
+            };
+            blocking("set up the pod network", move || pod::connect(connection)).await?;
+        }
+        Ok(())
+    }
+
+    /// Why pods cannot be connected yet.
+    pub(super) fn network_problem(&self) -> Option<String> {
+        match &self.shared.cni_network {
+            Some(watcher) => watcher.problem(),
+            None => self.shared.options.pod_ranges.borrow().is_empty().then(|| "the node has no pod addresses yet".to_owned()),
+        }
+    }
+}
