@@ -16,7 +16,7 @@ WITH_PROFILE = flags="$$(tools/profile.sh)" && export RUSTFLAGS="$$flags $$RUSTF
 TESTS = cargo test --locked --workspace
 CLUSTERS = $(WITH_ROCKSDB) && $(WITH_SHIM) && files="$$(tools/test-files.sh)" && KONTIKI_TEST_FILES="$$files" KONTIKI_BINARY=$(TARGET)/release/kontiki
 
-.PHONY: setup setup-test setup-vm setup-dist build dist up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short test-vm-package test-install bench profile bench-chaos chaos lint lint-python fmt docs
+.PHONY: setup setup-test setup-vm setup-dist build dist up down test static-checks unit simulation simulate end-to-end test-vm test-vm-short test-vm-package test-vm-containerd test-install bench profile bench-chaos chaos lint lint-python fmt docs
 
 setup: ; @tools/setup.sh build
 setup-test: ; @tools/setup.sh test
@@ -71,6 +71,13 @@ end-to-end: build
 	@KONTIKI_TEST_SEAWEEDFS="$$(tools/seaweedfs.sh)" && export KONTIKI_TEST_SEAWEEDFS && \
 	  $(CLUSTERS) $(TESTS) --test long_end_to_end --test long_local_cluster --test long_machines --test long_grpc --test long_chaos
 
+# The node and network tests on Debian's containerd. `make end-to-end` runs a short selection.
+.PHONY: test-containerd
+test-containerd: setup-test build
+	@tools="$$(tools/container-tools.sh)" && export PATH="$$tools/usr/bin:$$PATH" CNI_PATH="$$tools/usr/lib/cni" KONTIKI_RUNTIME=containerd && \
+	  $(CLUSTERS) $(TESTS) --test long_end_to_end -- --skip c_an_api_server --skip c_b_a_member && \
+	  $(CLUSTERS) $(TESTS) --test long_local_cluster -- cluster_dns:: containerd:: egress::
+
 # Upgrades from the last release, which the first run builds from git history.
 .PHONY: test-upgrade
 test-upgrade: setup-test build
@@ -82,9 +89,13 @@ TEST_VM = tools/test-vm.sh --debian $(or $(DEBIAN),12) $(ARGS)
 test-vm: setup-vm build
 	$(TEST_VM) $(TARGET)/release/kontiki
 	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --package $(TARGET)/release/kontiki)
+	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --containerd $(TARGET)/release/kontiki)
 
 test-vm-package: setup-vm build
 	$(TEST_VM) --package $(TARGET)/release/kontiki
+
+test-vm-containerd: setup-vm build
+	$(TEST_VM) --containerd $(TARGET)/release/kontiki
 
 test-vm-short: setup-vm build
 	$(TEST_VM) --short $(TARGET)/release/kontiki

@@ -12,6 +12,7 @@ usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
   --debian 12|13  Debian release of the guest (default 12)
   --short         run the short form, on a one-node cluster
   --package       test the Debian package, `kontiki install` and `kontiki uninstall` instead of `kontiki up`
+  --containerd    test `kontiki install` on containerd with the systemd cgroup driver instead of `kontiki up`
   --keep-going    continue after a failed check, unless later checks depend on it
   --debug         open a root shell in the guest when a check fails
   --shell         run no checks: boot and open a root shell in the guest
@@ -110,6 +111,21 @@ package() {
   check "uninstall --purge spares a local cluster and leaves no trace" local_cluster_is_spared
 }
 
+containerd() {
+  require "the guest is a stock host" host_is_stock
+  require "containerd starts" start_containerd
+  require "install server --container-runtime-endpoint; the node adopts the systemd driver" server_runs_on_containerd
+  require "the nginx example rolls out" deploy_nginx
+  check "nginx answers behind its Service" service_answers
+  check "exec" exec_works
+  check "pods are in slices, whose limits survive daemon-reload" pods_are_in_slices
+  check "a resize and a deletion reach the slice" slice_is_resized_and_removed
+  check "OOM kill" oom_kill_is_reported
+  check "kubectl top pods" pod_usage_is_reported
+  check "the node reports a stopped containerd and keeps its containers" containerd_restart_keeps_containers
+  check "uninstall removes the pods" uninstall_removes_the_pods
+}
+
 arguments=("$@")
 debian=12 scenario=full keep_going='' debug=''
 while [[ ${1:-} == -* ]]; do
@@ -117,6 +133,7 @@ while [[ ${1:-} == -* ]]; do
     --debian) debian=${2:?--debian needs a release} && shift ;;
     --short) scenario=short ;;
     --package) scenario=package ;;
+    --containerd) scenario=containerd ;;
     --shell) scenario=shell ;;
     --keep-going) keep_going=1 ;;
     --debug) debug=1 ;;
@@ -141,23 +158,26 @@ if [ -z "${KONTIKI_VM_WORK:-}" ]; then
   done
   KONTIKI_VM_IMAGE=$("$tools/vm/image.sh" "$debian")
   KONTIKI_TEST_FILES=$("$tools/test-files.sh")
+  [ "$scenario" != containerd ] || KONTIKI_CONTAINER_TOOLS=$("$tools/container-tools.sh")
   KONTIKI_VM_WORK=$(mktemp -d)
   trap 'rm -rf "$KONTIKI_VM_WORK"' EXIT
-  export KONTIKI_VM_IMAGE KONTIKI_TEST_FILES KONTIKI_VM_WORK
+  export KONTIKI_VM_IMAGE KONTIKI_TEST_FILES KONTIKI_CONTAINER_TOOLS KONTIKI_VM_WORK
   setpriv --pdeathsig KILL unshare --net --pid --mount-proc --kill-child "$BASH" "${BASH_SOURCE[0]}" "${arguments[@]}"
   exit
 fi
 trap 'exit 130' INT TERM
-image=$KONTIKI_VM_IMAGE test_files=$KONTIKI_TEST_FILES work=$KONTIKI_VM_WORK
+image=$KONTIKI_VM_IMAGE test_files=$KONTIKI_TEST_FILES container_tools=${KONTIKI_CONTAINER_TOOLS:-} work=$KONTIKI_VM_WORK
 unset {HTTP,HTTPS,ALL}_PROXY {http,https,all}_proxy
 
 source "$tools/vm/runner.sh"
 source "$tools/vm/machine.sh"
 source "$tools/vm/checks.sh"
 source "$tools/vm/package-checks.sh"
+source "$tools/vm/containerd-checks.sh"
 
 section "Debian $debian"
 [ "$scenario" != package ] || require "build the package" build_package
+[ "$scenario" != containerd ] || require "pack containerd" pack_containerd
 require "start the servers outside the guest" start_outside
 require "boot" boot
 require "install the binary" install_binary
@@ -165,6 +185,7 @@ case $scenario in
   short) short ;;
   full) full ;;
   package) package ;;
+  containerd) containerd ;;
   shell) open_shell ;;
 esac
 finish

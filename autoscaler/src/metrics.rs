@@ -81,18 +81,24 @@ pub(crate) enum Count {
 
 pub(crate) fn count(count: Count) {
     let all = &*METRICS;
-    let increment = |family: &Family<Label, Counter>, name, value| family.get_or_create(&[(name, value)]).inc();
+    let increment = |family: &Family<Label, Counter>, name, value| {
+        family.get_or_create(&[(name, value)]).inc();
+    };
     match count {
-        Count::ScaledUp(nodes) => all.scaled_up.inc_by(nodes as u64),
+        Count::ScaledUp(nodes) => {
+            all.scaled_up.inc_by(nodes as u64);
+        }
         Count::FailedScaleUp(reason) => increment(&all.failed_scale_ups, "reason", reason),
         Count::Removed(RemovalReason::Empty) => increment(&all.scaled_down, "reason", "empty"),
         Count::Removed(RemovalReason::Underutilized) => increment(&all.scaled_down, "reason", "underutilized"),
         Count::Removed(RemovalReason::Unready) => increment(&all.scaled_down, "reason", "unready"),
-        Count::Removed(RemovalReason::FailedToStart) => return all.unregistered_removed.inc(),
-        Count::Evicted => all.evicted.inc(),
+        Count::Removed(RemovalReason::FailedToStart) => all.unregistered_removed.inc(),
+        Count::Evicted => {
+            all.evicted.inc();
+        }
         Count::ProviderError => increment(&all.errors, "type", "cloudProviderError"),
         Count::ApiError => increment(&all.errors, "type", "apiCallError"),
-    };
+    }
 }
 
 /// Publishes the result of a pass.

@@ -1,6 +1,7 @@
 //! A user's first minutes: `kontiki up`, kubectl in several versions, servers that are killed, `kontiki down`.
 //!
 //! One cluster serves all tests, in order. Without root or kubectl they are skipped, with the reason.
+//! With `KONTIKI_RUNTIME=containerd` the cluster runs on containerd.
 
 #[path = "end_to_end/clients.rs"]
 mod clients;
@@ -14,6 +15,8 @@ mod disk;
 mod extensions;
 #[path = "end_to_end/fail_points.rs"]
 mod fail_points;
+#[path = "end_to_end/features.rs"]
+mod features;
 #[path = "end_to_end/kubelet.rs"]
 mod kubelet;
 #[path = "end_to_end/metrics.rs"]

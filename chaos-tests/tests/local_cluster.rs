@@ -8,6 +8,8 @@ mod cluster_dns;
 mod cni;
 #[path = "local_cluster/configuration.rs"]
 mod configuration;
+#[path = "local_cluster/containerd.rs"]
+mod containerd;
 #[path = "local_cluster/egress.rs"]
 mod egress;
 #[path = "local_cluster/images.rs"]
@@ -36,6 +38,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("cluster_dns", cluster_dns::TESTS),
     ("cni", cni::TESTS),
     ("configuration", configuration::TESTS),
+    ("containerd", containerd::TESTS),
     ("egress", egress::TESTS),
     ("images", images::TESTS),
     ("lifecycle", lifecycle::TESTS),

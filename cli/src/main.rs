@@ -99,6 +99,9 @@ enum Command {
     /// Terminate a service's pods if the machine is shutting down
     #[command(hide = true)]
     NodeShutdown(commands::install::ShutdownArguments),
+    /// Run as the containerd of a node
+    #[command(hide = true)]
+    NodeContainerd(commands::node::Containerd),
     /// Run as the init of a node
     #[command(hide = true)]
     NodeInit(commands::node::Init),
@@ -194,6 +197,7 @@ fn main() -> ExitCode {
         Command::NodeLaunch(Launch { node, open_files }) => {
             kontiki_deploy::local::launch::run(&node.cluster, &node.node, open_files)
         }
+        Command::NodeContainerd(arguments) => commands::node::containerd(&arguments),
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };
     result.unwrap_or_else(|error| fail(&error))

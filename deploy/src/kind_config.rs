@@ -68,6 +68,7 @@ impl KindCluster {
             max_agents: None,
             process_runtime: None,
             port: self.port,
+            runtime: None,
             ip_family: self.ip_family,
             offline: None,
             extras: Some(self.extras.clone()),

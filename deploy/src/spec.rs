@@ -3,6 +3,7 @@
 pub mod kubelet;
 mod nodes;
 mod request;
+mod runtime;
 mod settings;
 
 use std::{
@@ -16,7 +17,7 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use self::{request::Request, settings::Settings};
+pub use self::{request::Request, runtime::Runtime, settings::Settings};
 
 /// Longest name of a cluster; kind warns about longer ones.
 const NAME_MAX: usize = 50;
@@ -256,6 +257,9 @@ pub struct ClusterSpec {
     pub process_runtime: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
+    /// What runs the containers on its nodes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub runtime: Runtime,
     /// Which addresses it has.
     #[serde(default)]
     pub ip_family: IpFamily,
@@ -307,6 +311,7 @@ impl ClusterSpec {
             formation: Formation::Join,
             process_runtime: None,
             port,
+            runtime: Runtime::default(),
             ip_family: IpFamily::default(),
             extras: BTreeMap::new(),
             offline: false,

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use self::fixed_fields::{span, told};
 use crate::{
     allocatable::Reserved,
+    cgroups::CgroupDriver,
     cpu_manager,
     eviction::{
         self,
@@ -27,6 +28,7 @@ use crate::{
     images::{PULLS_AT_ONCE, gc, verification::Verification},
     log_rotation::Policy,
     pods::back_off,
+    runtime::cri::Endpoint,
     shutdown::Period,
     topology_manager::{Rules, numa::Amounts},
 };
@@ -47,6 +49,10 @@ pub struct Configuration {
     pub log_query: bool,
     /// Whether containers that do not say otherwise run under the runtime's own seccomp profile.
     pub seccomp_default: bool,
+    /// The socket of a CRI runtime; `None` for the embedded runtime.
+    pub runtime_endpoint: Option<Endpoint>,
+    /// The cgroup driver of a CRI runtime that does not report its own.
+    pub cgroup_driver: Option<CgroupDriver>,
     /// Folder of static pods.
     pub static_pods: Option<PathBuf>,
     /// Pods that the node takes at most.
@@ -101,6 +107,8 @@ impl Default for Configuration {
             system_logs: true,
             log_query: false,
             seccomp_default: false,
+            runtime_endpoint: None,
+            cgroup_driver: None,
             static_pods: None,
             pods_max: 110,
             pod_pids_max: None,
@@ -156,6 +164,8 @@ struct File {
     enable_system_log_handler: Option<bool>,
     enable_system_log_query: Option<bool>,
     seccomp_default: Option<bool>,
+    container_runtime_endpoint: Option<String>,
+    cgroup_driver: Option<String>,
     static_pod_path: Option<PathBuf>,
     max_pods: Option<u32>,
     pod_pids_limit: Option<i64>,
@@ -315,6 +325,7 @@ impl Configuration {
         self.pod_pids_max = file.pod_pids_limit.filter(|most| *most > 0);
         self.reserved = [("kubeReserved", &file.kube_reserved), ("systemReserved", &file.system_reserved)]
             .map(|(field, texts)| reserved(field, texts, mistakes));
+        self.read_runtime(&file, mistakes);
         self.read_eviction(&file, mistakes);
         self.read_placement(&file, mistakes);
         self.kills_singly = file.single_process_oom_kill.unwrap_or_default();
@@ -349,6 +360,19 @@ impl Configuration {
         self.resolv_conf = file.resolv_conf.filter(is_named);
         self.client_ca = file.authentication.x509.client_ca_file.filter(is_named);
         self
+    }
+
+    fn read_runtime(&mut self, file: &File, mistakes: &mut ValidationErrors) {
+        if let Some(text) = file.container_runtime_endpoint.as_ref().filter(|text| !text.is_empty()) {
+            let parsed = text.parse::<Endpoint>().map_err(|error| mistakes.add("containerRuntimeEndpoint", text, &error));
+            self.runtime_endpoint = parsed.ok();
+        }
+        match file.cgroup_driver.as_deref().unwrap_or_default() {
+            "" => {}
+            "cgroupfs" => self.cgroup_driver = Some(CgroupDriver::Cgroupfs),
+            "systemd" => self.cgroup_driver = Some(CgroupDriver::Systemd),
+            other => mistakes.add("cgroupDriver", other, "must be cgroupfs or systemd"),
+        }
     }
 
     fn read_eviction(&mut self, file: &File, mistakes: &mut ValidationErrors) {

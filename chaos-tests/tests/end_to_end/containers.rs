@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Shared, features::USER_NAMESPACES};
 
 const IMAGE: &str = "nginx:1.21";
 
@@ -22,7 +22,8 @@ fn container(name: &str, script: &str) -> Value {
 /// serves port 80 from a folder that no image has; a command ends by a signal that has no name.
 pub fn containers_find_what_they_know_from_elsewhere(shared: &Shared) -> Result<()> {
     let kubectl = shared.kubectl()?;
-    for host_users in [true, false] {
+    // The test of user namespaces asserts the event of a runtime that lacks them.
+    for &host_users in if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] } {
         let mut server = container("c", "pwd; exec busybox httpd -f -p 80 -h /etc");
         server["workingDir"] = json!("/volume/new/folder");
         server["volumeMounts"] = json!([{"name": "volume", "mountPath": "/volume"}]);

@@ -7,7 +7,7 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Shared, features::CDI_DEVICES};
 
 const NODE: &str = "agent-1";
 /// Two pods with a device each, for which there is no third, and one with a device that it claims.
@@ -96,9 +96,12 @@ pub fn a_vendor_brings_devices(shared: &Shared) -> Result<()> {
     ensure!(devices[0].split_whitespace().skip(1).eq(["0"; 4]), "the device cannot be read: {devices:?}");
     ensure!(names("Pending")?.len() == 1, "there is no third device");
 
-    kubectl.run(&["wait", "--for=condition=Ready", "pod/claiming", "--timeout=120s"])?;
-    let claimed = kubectl.run(&["exec", "claiming", "--", "sh", "-c", "echo $CLAIMED; test -c /dev/claimed && echo there"])?;
-    ensure!(claimed == "one\nthere\n", "{claimed}");
+    if !CDI_DEVICES.is_refused(&kubectl, "claiming")? {
+        kubectl.run(&["wait", "--for=condition=Ready", "pod/claiming", "--timeout=120s"])?;
+        let claimed =
+            kubectl.run(&["exec", "claiming", "--", "sh", "-c", "echo $CLAIMED; test -c /dev/claimed && echo there"])?;
+        ensure!(claimed == "one\nthere\n", "{claimed}");
+    }
     let claim = kubectl.get(&["resourceclaims"])?["items"][0].clone();
     ensure!(claim["status"]["allocation"]["devices"]["results"][0]["device"] == "large", "{claim}");
     let name = claim["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -171,6 +174,11 @@ pub fn a_device_stands_for_an_extended_resource(shared: &Shared) -> Result<()> {
     kubectl.run_with(&["apply", "-f", "-"], ASKING)?;
     kubectl.run(&["wait", "--for=condition=PodScheduled=False", "pod/asking", "--timeout=120s"])?;
     kubectl.run_with(&["apply", "-f", "-"], THINGS)?;
+    if CDI_DEVICES.is_refused(&kubectl, "asking")? {
+        kubectl.run(&["delete", "pod/asking", "deviceclass/things"])?;
+        drop(vendor);
+        return kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop);
+    }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asking", "--timeout=120s"])?;
 
     let seen = |container: &str| kubectl.run(&["exec", "asking", "-c", container, "--", "sh", "-c", "echo $CLAIMED"]);

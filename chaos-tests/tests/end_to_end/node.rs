@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Shared, features::IMAGE_VOLUMES};
 
 /// The node that one test gives a place.
 const NODE: &str = "agent-1";
@@ -90,6 +90,14 @@ fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
 pub fn volumes_follow_what_they_show(shared: &Shared) -> Result<()> {
     let kubectl = shared.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
+    let image_file = if IMAGE_VOLUMES.is_refused(&kubectl, "volumes")? {
+        kubectl.run(&["delete", "pod", "volumes"])?;
+        let without: Vec<&str> = PODS.lines().filter(|line| !line.contains("{name: image,")).collect();
+        kubectl.run_with(&["apply", "-f", "-"], &without.join("\n"))?;
+        "/etc/passwd"
+    } else {
+        "/image/etc/passwd"
+    };
     kubectl.run(&["wait", "--for=condition=Ready", "pod/volumes", "pod/shared", "--timeout=120s"])?;
     let sh = |script: &str| kubectl.run(&["exec", "volumes", "--", "sh", "-c", script]);
     let modes = sh("busybox stat -L -c '%a %g' /empty /memory /map/color")?;
@@ -97,7 +105,7 @@ pub fn volumes_follow_what_they_show(shared: &Shared) -> Result<()> {
     let found = sh("busybox hostname; busybox grep lighthouse /etc/hosts; busybox df -k /memory | busybox tail -1")?;
     ensure!(found.contains("harbour.bay.default.svc.cluster.local") && found.contains("10.1.2.3\tlighthouse"), "{found}");
     ensure!(found.contains("8192"), "the limit of a volume in memory: {found}");
-    sh("echo here > /own/note; cat /empty/volumes/x/note /image/etc/passwd").and_then(|text| {
+    sh(&format!("echo here > /own/note; cat /empty/volumes/x/note {image_file}")).and_then(|text| {
         ensure!(text.starts_with("here\n") && text.contains("root:x:0:0"), "{text}");
         Ok(())
     })?;

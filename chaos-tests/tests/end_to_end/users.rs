@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::{cluster::eventually, registry};
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Shared, features::USER_NAMESPACES};
 
 const POD: &str = r#"
 apiVersion: v1
@@ -34,6 +34,9 @@ spec:
 pub fn root_in_a_pod_is_nobody_on_the_node(shared: &Shared) -> Result<()> {
     let kubectl = shared.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], POD)?;
+    if USER_NAMESPACES.is_refused(&kubectl, "nobody")? {
+        return kubectl.run(&["delete", "pod", "nobody"]).map(drop);
+    }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/nobody", "--timeout=120s"])?;
     let inside = |script: &str| kubectl.run(&["exec", "nobody", "-c", "main", "--", "sh", "-c", script]);
     let owners = inside("busybox stat -c %u /data/file /own /etc/passwd /map/ca.crt /data /map /")?;

@@ -3,6 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
+    path::PathBuf,
     sync::Arc,
 };
 
@@ -18,15 +19,13 @@ use serde_json::json;
 pub const TESTS: &[(&str, crate::Test)] =
     &[("pods_run_images_from_registries_on_the_host", pods_run_images_from_registries_on_the_host)];
 
+/// Prefix of OCI's media types.
+const OCI: &str = "application/vnd.oci.image";
+
 /// One registry is a mirror with a private CA, a password and a rewrite. The other uses plain HTTP and is not configured.
 fn pods_run_images_from_registries_on_the_host(host: &Host) -> Result<()> {
-    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-    let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_safe_default_protocol_versions()?;
-    let tls = tls.with_no_client_auth().with_single_cert(vec![identity.cert.der().clone()], key)?;
-    let mirror = Registry::new("copies/app", Some("me:1.10"))?.start(Some(Arc::new(tls)))?;
+    let (mirror, ca) = Registry::new("copies/app", Some("me:1.10"))?.start_with_tls(host)?;
     let plain = Registry::new("team/app", None)?.start(None)?;
-    let ca = host.write("ca.pem", identity.cert.pem())?;
     let registries = format!(
         "mirrors:\n  shop.test:\n    endpoint: [\"https://{mirror}\"]\n    rewrite: {{\"^team/(.*)\": \"copies/$1\"}}\n\
          configs:\n  \"{mirror}\":\n    auth: {{username: me, password: 1.10}}\n    tls: {{ca_file: {ca:?}}}\n"
@@ -42,7 +41,7 @@ fn pods_run_images_from_registries_on_the_host(host: &Host) -> Result<()> {
 }
 
 /// Serves one image, whose environment names its repository.
-struct Registry {
+pub struct Registry {
     repository: &'static str,
     /// `username:password`
     login: Option<&'static str>,
@@ -50,9 +49,19 @@ struct Registry {
 }
 
 impl Registry {
-    fn new(repository: &'static str, login: Option<&'static str>) -> Result<Self> {
+    pub fn new(repository: &'static str, login: Option<&'static str>) -> Result<Self> {
         let image = TinyImage::new(&json!({ "Env": ["PATH=/bin", format!("REPOSITORY={repository}")] }))?;
         Ok(Self { repository, login, image })
+    }
+
+    /// Returns `localhost:PORT` and the file of its private CA.
+    pub fn start_with_tls(self, host: &Host) -> Result<(String, PathBuf)> {
+        let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+        let tls =
+            ServerConfig::builder_with_provider(Arc::new(ring::default_provider())).with_safe_default_protocol_versions()?;
+        let tls = tls.with_no_client_auth().with_single_cert(vec![identity.cert.der().clone()], key)?;
+        Ok((self.start(Some(Arc::new(tls)))?, host.write("ca.pem", identity.cert.pem())?))
     }
 
     /// Returns `localhost:PORT`.
@@ -77,10 +86,12 @@ impl Registry {
             BufReader::new(&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
         let path = head.first().and_then(|line| line.split([' ', '?']).nth(1)).context("no request")?;
         let TinyImage { config, layer } = &self.image;
-        let descriptor = |blob: &[u8]| json!({ "digest": digest(blob), "size": blob.len() });
-        let manifest = json!({ "schemaVersion": 2, "config": descriptor(config), "layers": [descriptor(layer)] }).to_string();
+        let descriptor =
+            |blob: &[u8], kind: &str| json!({ "mediaType": format!("{OCI}.{kind}"), "digest": digest(blob), "size": blob.len() });
+        let (config_descriptor, layers) = (descriptor(config, "config.v1+json"), [descriptor(layer, "layer.v1.tar")]);
+        let manifest = json!({ "schemaVersion": 2, "config": config_descriptor, "layers": layers }).to_string();
         let body = match path.strip_prefix(&format!("/v2/{}/", self.repository)) {
-            Some("manifests/1") => Some(manifest.as_bytes()),
+            Some(name) if name.starts_with("manifests/") => Some(manifest.as_bytes()),
             Some(name) => [config, layer].into_iter().find(|blob| name.ends_with(&digest(blob))).map(Vec::as_slice),
             None => None,
         };
@@ -90,8 +101,11 @@ impl Registry {
             Some(body) => ("200 OK", body),
             None => ("404 Not Found", &[][..]),
         };
-        write!(stream, "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len())?;
-        stream.write_all(body)?;
+        write!(stream, "HTTP/1.1 {status}\r\ncontent-type: {OCI}.manifest.v1+json\r\n")?;
+        write!(stream, "connection: close\r\ncontent-length: {}\r\n\r\n", body.len())?;
+        if !head[0].starts_with("HEAD ") {
+            stream.write_all(body)?;
+        }
         Ok(stream.flush()?)
     }
 }

@@ -1,6 +1,7 @@
 //! `kontiki image`: imports images into the nodes of a local cluster, or into this machine's agent.
 
 use std::{
+    fs,
     io::{self, IsTerminal, Write},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -9,12 +10,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_deploy::{
-    local::{images, paths::Paths, provision},
+    local::{containerd, images, paths::Paths, provision},
     output,
+    spec::Runtime,
 };
 use kontiki_kubelet::images::{ImageStore, Import, Progress, Source};
 
-use kontiki_node::agent::image_directory;
+use kontiki_node::{
+    agent::{endpoint_file, image_directory},
+    install::RUN_DIR,
+};
 
 /// Flags.
 #[derive(clap::Args)]
@@ -47,8 +52,12 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let is_stdin = file == Path::new("-");
     ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
     let cluster = data_dir.is_none().then(|| Paths::new(&name)).transpose()?;
-    let directories = match &cluster {
-        Some(paths) => images::stores(paths, &provision::read_spec(paths)?),
+    let spec = cluster.as_ref().map(provision::read_spec).transpose()?;
+    let cluster = cluster.as_ref().zip(spec.as_ref());
+    let with_containerd = cluster.filter(|(_, spec)| spec.runtime == Runtime::Containerd);
+    let directories = match cluster {
+        Some(_) if with_containerd.is_some() => Vec::new(),
+        Some((paths, spec)) => images::stores(paths, spec),
         None => data_dir.iter().map(|directory| image_directory(directory)).collect(),
     };
     let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
@@ -56,18 +65,27 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let mut stdin = io::stdin();
     let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(&file) };
     let meter = Meter::new();
-    let imported = Import { stores: &stores, tag: tag.as_deref(), progress: &|progress| meter.show(progress) }.run(source);
+    let import = Import { stores: &stores, tag: tag.as_deref(), progress: &|progress| meter.show(progress) };
+    let imported = match with_containerd {
+        Some((paths, spec)) => containerd::images::import(paths, spec, &import, source),
+        None => import.run(source).map_err(Into::into),
+    };
     meter.clear();
-    let imported = imported
+    let mut imported = imported
         .with_context(|| if is_stdin { "import standard input".to_owned() } else { format!("import {}", file.display()) })?;
-    if let Some(paths) = &cluster {
+    let mut targets: Vec<PathBuf> = directories.iter().map(|directory| directory.parent().unwrap_or(directory).into()).collect();
+    if let Some((paths, spec)) = with_containerd {
+        targets.extend(spec.nodes().iter().map(|node| containerd::root(paths, &node.name)));
+    } else if let Some((paths, _)) = cluster {
         images::note_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
+    } else if let Ok(endpoint) = fs::read_to_string(endpoint_file(Path::new(RUN_DIR))) {
+        imported.warnings.push(format!("this machine's agent uses {endpoint}, which does not see images in a data directory"));
     }
-    for directory in &directories {
+    for target in &targets {
         for image in &imported.images {
             let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags[..] };
             for name in names {
-                output::line(format_args!("{}: {name}", directory.parent().unwrap_or(directory).display()))?;
+                output::line(format_args!("{}: {name}", target.display()))?;
             }
         }
     }

@@ -11,8 +11,8 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kontiki_ctl::{Connection, output, pods};
 use kontiki_deploy::{
-    local::{paths::Paths, provision},
-    spec::Node,
+    local::{containerd, paths::Paths, provision},
+    spec::{Node, Runtime},
 };
 
 use crate::config_file::FlagValues;
@@ -34,7 +34,7 @@ pub struct Arguments {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Node options")]
 struct NodeFlags {
-    /// Print only the log of this process: server or agent [default: all of the node's processes]
+    /// Print only the log of this process: server, agent or containerd [default: all of the node's processes]
     #[arg(long)]
     part: Option<String>,
     /// Name of the cluster
@@ -93,9 +93,12 @@ fn looks_like_node(name: &str) -> bool {
 /// Prints the logs of a node's processes, one after the other.
 fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
     let only = arguments.node.part.as_deref();
-    let parts: Vec<&str> = node.role.processes().iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
+    let has_containerd = provision::read_spec(paths)?.runtime == Runtime::Containerd;
+    let mut processes = node.role.processes().to_vec();
+    processes.extend(has_containerd.then_some(containerd::PROCESS));
+    let parts: Vec<&str> = processes.iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
     if parts.is_empty() {
-        bail!("invalid --part: {} runs {}", node.name, node.role.processes().join(" and "));
+        bail!("invalid --part: {} runs {}", node.name, processes.join(" and "));
     }
     let mut files: Vec<LogTail> = parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
     loop {

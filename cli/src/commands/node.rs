@@ -5,8 +5,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use kontiki_deploy::{
     local::{
+        containerd,
         faults::{self, Action},
-        membership, node_init, preflight,
+        membership, node_init,
+        paths::Paths,
+        preflight,
     },
     output,
     spec::Role,
@@ -52,6 +55,22 @@ pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
     let setting_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
     node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
+}
+
+/// Flags of `kontiki node-containerd`.
+#[derive(clap::Args)]
+pub struct Containerd {
+    #[command(flatten)]
+    node: Arguments,
+    /// Load the imported images into the node's containerd, and exit
+    #[arg(long)]
+    load_images: bool,
+}
+
+/// Runs in a node that has containerd.
+pub fn containerd(arguments: &Containerd) -> Result<ExitCode> {
+    let run = if arguments.load_images { containerd::images::load_missing } else { containerd::exec };
+    run(&Paths::new(&arguments.node.cluster)?, &arguments.node.node).map(|()| ExitCode::SUCCESS)
 }
 
 /// Flags of `kontiki node`.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, Result, bail};
-use kontiki_kubelet::network::routes::PodRoutes;
+use kontiki_kubelet::{network::routes::PodRoutes, runtime::cri::Endpoint};
 use kontiki_node::{agent, cluster::agent::Identity, install};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +24,10 @@ pub struct NodeFlags {
     /// Directory for runtime state that must not survive a reboot
     #[arg(long, default_value = install::RUN_DIR, env = "KONTIKI_RUN_DIR")]
     run_dir: PathBuf,
+    /// Socket of a CRI runtime to use instead of the embedded one, such as unix:///run/containerd/containerd.sock
+    #[arg(long, value_name = "ENDPOINT", env = "KONTIKI_CONTAINER_RUNTIME_ENDPOINT")]
+    #[arg(conflicts_with_all = ["registries_file", "image_proxy"])]
+    container_runtime_endpoint: Option<Endpoint>,
     /// Parent cgroup of all pods
     #[arg(long, default_value = "", env = "KONTIKI_CGROUP_ROOT")]
     cgroup_root: String,
@@ -109,6 +113,7 @@ impl NodeFlags {
             data_dir,
             log_dir: self.log_dir.clone(),
             run_dir: self.run_dir.clone(),
+            runtime_endpoint: self.container_runtime_endpoint.clone(),
             cgroup_root: self.cgroup_root.clone(),
             ca: identity.ca,
             certificate: identity.certificate,

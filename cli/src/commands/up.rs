@@ -19,7 +19,7 @@ use kontiki_deploy::{
         up,
     },
     output,
-    spec::{ClusterSpec, IpFamily, Request},
+    spec::{ClusterSpec, IpFamily, Request, Runtime},
 };
 use kontiki_node::cluster::operator::local::LocalOperator;
 
@@ -38,6 +38,9 @@ pub struct Arguments {
     /// Turn the cluster autoscaler on: it adds agents for unschedulable pods, up to this total, and removes them when unneeded
     #[arg(long, value_name = "COUNT", env = "KONTIKI_MAX_AGENTS")]
     max_agents: Option<u8>,
+    /// Container runtime of the nodes; containerd needs containerd, runc or crun, and CNI plugins on this machine [default: embedded]
+    #[arg(long, env = "KONTIKI_RUNTIME")]
+    runtime: Option<Runtime>,
     /// IP family of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
     #[arg(long, env = "KONTIKI_IP_FAMILY")]
     ip_family: Option<IpFamily>,
@@ -125,6 +128,7 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         max_agents: arguments.max_agents,
         process_runtime: arguments.enable_process_runtime,
         port: arguments.port.or(file.port),
+        runtime: arguments.runtime,
         ip_family: arguments.ip_family.or(file.ip_family),
         offline: arguments.offline,
         ..file

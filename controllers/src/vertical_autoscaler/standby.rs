@@ -85,7 +85,7 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
             tracing::info!("{reason}");
         }
         Some(current) if current["data"] != wanted["data"] => {
-            drop(client.update::<Value>(CONFIG_MAPS, namespace, name, &wanted).await?)
+            client.update::<Value>(CONFIG_MAPS, namespace, name, &wanted).await?;
         }
         Some(_) => {}
     }

@@ -81,7 +81,9 @@ pub fn flag(field: &str, flag: &str, value: &str, configuration: &mut Value, rep
             ("authorization-mode", "Webhook") | ("authentication-token-webhook", "true") | ("anonymous-auth", "false") => {}
             ("authorization-mode", _) => report.no_effect(field, "the kubelet always authorizes requests through the API server"),
             ("v" | "vmodule" | "logging-format" | "housekeeping-interval", _) => report.no_effect(field, FIXED),
-            ("container-runtime-endpoint" | "pod-infra-container-image", _) => report.no_effect(field, "the runtime is built in"),
+            ("container-runtime-endpoint" | "pod-infra-container-image", _) => {
+                report.no_effect(field, "`kontiki up --runtime` chooses the runtime");
+            }
             ("cloud-provider", _) => {
                 report.refuse(field, "remove it; LoadBalancer Services get an address without a cloud provider");
             }
@@ -146,7 +148,7 @@ fn without_effect(name: &str) -> Option<&'static str> {
         | "volumeStatsAggPeriod"
         | "runtimeRequestTimeout" => Some(FIXED),
         "cgroupRoot" | "kubeletCgroups" | "systemCgroups" => Some("each node has a cgroup of its own"),
-        "containerRuntimeEndpoint" | "imageServiceEndpoint" => Some("the runtime is built in"),
+        "containerRuntimeEndpoint" | "imageServiceEndpoint" => Some("`kontiki up --runtime` chooses the runtime"),
         "serverTLSBootstrap" => Some("the kubelet's serving certificate is already signed by the cluster's CA"),
         _ => None,
     }

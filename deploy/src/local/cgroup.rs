@@ -62,6 +62,11 @@ impl Hierarchies {
         self.v2.as_deref().filter(|_| self.v1.is_empty())
     }
 
+    /// Includes the v2 hierarchy of a hybrid host, in which runc creates cgroups too.
+    fn all(&self) -> impl Iterator<Item = &Path> {
+        self.v1.iter().chain(&self.v2).map(PathBuf::as_path)
+    }
+
     /// The hierarchies that have the controllers.
     pub fn roots(&self) -> impl Iterator<Item = &Path> {
         self.v1.iter().map(PathBuf::as_path).chain(self.unified())
@@ -159,7 +164,7 @@ impl Cgroup {
     fn directories(&self) -> Result<Vec<PathBuf>> {
         let hierarchies = Hierarchies::mounted()?;
         let clusters = || self.scope.iter().chain([&self.unmanaged]);
-        Ok(hierarchies.roots().flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below))).collect())
+        Ok(hierarchies.all().flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below))).collect())
     }
 
     /// The processes in the cgroup and its descendants.
@@ -221,7 +226,7 @@ pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     if cluster.scope.is_some() {
         systemd::stop_scope(paths.name())?;
     }
-    for root in Hierarchies::mounted()?.roots() {
+    for root in Hierarchies::mounted()?.all() {
         // The parent of all clusters; it stays while another cluster uses it.
         let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
     }

@@ -19,6 +19,7 @@ pub mod addons;
 pub mod autoscaling;
 pub mod cgroup;
 pub mod chaos;
+pub mod containerd;
 mod crash_loop;
 pub mod diagnosis;
 pub mod down;

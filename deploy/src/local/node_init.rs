@@ -27,6 +27,7 @@ use nix::{
 };
 
 use super::{
+    containerd::{self, NodeSetup},
     crash_loop::{self, Backoff},
     egress, grace_period, join, link, node_root,
     paths::Paths,
@@ -34,7 +35,7 @@ use super::{
 };
 use crate::{
     files::{create_directory, open_log},
-    spec::{ClusterSpec, IpFamily, Mount, Node},
+    spec::{ClusterSpec, IpFamily, Mount, Node, Runtime},
 };
 
 /// How long processes may take to end when the node is stopped; pods have their own time before it.
@@ -45,6 +46,8 @@ const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
 const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
 /// The process that has the pods.
 const AGENT: &str = "agent";
+/// The additional processes of a node that runs containerd.
+const CONTAINERD: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
 /// A link to the running binary, which the node's file system does not contain. Its name is the processes' name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
 
@@ -127,14 +130,18 @@ fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
         enable("/proc/sys/net/ipv6/conf/all/forwarding")?;
     }
     egress::prepare_node(spec)?;
-    node_root::enter(paths, spec, &node.name, setting_mounts)?;
+    let containerd = NodeSetup::open(paths, spec)?;
+    let mounts: Vec<Mount> = setting_mounts.iter().chain(containerd.iter().flat_map(|setup| &setup.mounts)).cloned().collect();
+    node_root::enter(paths, spec, &node.name, &mounts)?;
+    containerd.map_or(Ok(()), |setup| setup.apply(spec))?;
     Path::new(PROGRAM).parent().map_or(Ok(()), create_directory)?;
     symlink("/proc/self/exe", PROGRAM).with_context(|| format!("create the link {PROGRAM}"))
 }
 
 fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
-    let Machine { paths, node, .. } = machine;
-    let names = node.role.processes();
+    let Machine { paths, spec, node, .. } = machine;
+    let runtime = if spec.runtime == Runtime::Containerd { CONTAINERD.as_slice() } else { &[] };
+    let names = [runtime, node.role.processes()].concat();
     let now = Instant::now();
     let new = |name: &&'static str| NodeProcess {
         name,
@@ -152,8 +159,9 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
             |name: Option<&str>| parts.iter().any(|part| part.child.is_some() && name.is_none_or(|name| part.name == name));
         match stage {
             Stage::Up => {
+                let is_importing = parts.iter().any(|part| part.name == containerd::IMPORT_PROCESS);
                 for part in parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now)) {
-                    start(part, machine, now);
+                    start(part, machine, is_importing, now);
                 }
             }
             Stage::Pods(at) if now >= at || !runs(Some(AGENT)) => {
@@ -197,8 +205,9 @@ fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
 }
 
 /// Starts a process, or tries again later: the end of this one would be that of every container.
-fn start(part: &mut NodeProcess, machine: &Machine, now: Instant) {
-    if !join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name) {
+fn start(part: &mut NodeProcess, machine: &Machine, is_importing: bool, now: Instant) {
+    let has_credentials = || join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name);
+    if (part.name == AGENT && is_importing) || !(CONTAINERD.contains(&part.name) || has_credentials()) {
         part.start_at = Some(now + CREDENTIALS_POLL);
         return;
     }
@@ -225,10 +234,13 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     for variable in HIDDEN_VARIABLES {
         command.env_remove(variable);
     }
+    if CONTAINERD.contains(&name) {
+        command.args(["node-containerd", "--cluster", paths.name(), "--node", &node.name]);
+        command.args((name == containerd::IMPORT_PROCESS).then_some("--load-images"));
+    } else {
+        command.arg(name).arg("--config").arg(paths.node_etc(&node.name).join(format!("{name}.yaml")));
+    }
     command
-        .arg(name)
-        .arg("--config")
-        .arg(paths.node_etc(&node.name).join(format!("{name}.yaml")))
         .args(cgroup_root.iter().filter(|_| name == AGENT).map(|root| format!("--cgroup-root={root}")))
         // It names a directory of the host.
         .env_remove("TMPDIR")
@@ -241,7 +253,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
 }
 
 /// Reaps the processes that have exited: the node's own, and orphans that the kernel gave to PID 1.
-fn reap(parts: &mut [NodeProcess], machine: &Machine) -> Result<()> {
+fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
     loop {
         let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(()),
@@ -254,6 +266,8 @@ fn reap(parts: &mut [NodeProcess], machine: &Machine) -> Result<()> {
             WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
             _ => continue,
         };
+        // It runs once. An image that it could not load is in its log, and must not keep the node from starting.
+        parts.retain(|part| part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid));
         if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
             eprintln!("{} exited: {ended:?}", part.name);
             let log = machine.paths.node_log(&machine.node.name, part.name);

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use self::keys::{ENCRYPTION, Keys};
+pub(super) use self::registries::FILE as REGISTRIES_FILE;
 pub use self::registries::RegistrySources;
 use super::{egress, join, lock::Lock, paths::Paths};
 use crate::{

@@ -5,7 +5,7 @@ use std::{fs, time::Instant};
 use anyhow::{Context, Result, anyhow};
 
 use super::{
-    addons, crash_loop, down, egress, faults,
+    addons, containerd, crash_loop, down, egress, faults,
     join::{self, Operator},
     link, lock, name_conflict, node_root,
     paths::Paths,
@@ -94,6 +94,7 @@ fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>
     let is_new = !paths.spec().exists();
     let keys = provision::provision(paths, spec, registries, &lock)?;
     super::images::share_layers(paths, spec)?;
+    containerd::provision(paths, spec)?;
     for node in spec.nodes() {
         faults::start(paths, &node)?;
     }

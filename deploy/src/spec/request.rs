@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Settings};
+use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Runtime, Settings};
 
 /// The values that were given by flags or a configuration file.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +17,8 @@ pub struct Request {
     pub process_runtime: Option<bool>,
     /// Port of the API on the host; 6443 in a new cluster.
     pub port: Option<u16>,
+    /// The embedded one in a new cluster.
+    pub runtime: Option<Runtime>,
     /// IPv4 in a new cluster.
     pub ip_family: Option<IpFamily>,
     /// Off in a new cluster.
@@ -48,6 +50,7 @@ impl Request {
             max_agents: self.max_agents.or(base.max_agents),
             process_runtime: self.process_runtime.or(base.process_runtime),
             port: self.port.unwrap_or(base.port),
+            runtime: self.runtime.unwrap_or(base.runtime),
             ip_family: self.ip_family.unwrap_or(base.ip_family),
             offline: self.offline.unwrap_or(base.offline),
             settings: self.settings.unwrap_or(base.settings),
@@ -64,6 +67,9 @@ impl ClusterSpec {
         let values = self.fixed_values().into_iter().zip(requested.fixed_values());
         let differing = values.filter(|(stored, requested)| stored != requested);
         let mut found: Vec<_> = differing.map(|((name, stored), (_, new))| format!("{name} {stored}, not {new}")).collect();
+        if self.runtime != requested.runtime {
+            found.push(format!("--runtime {}, not {}", self.runtime, requested.runtime));
+        }
         let (stored, new) = (&self.settings, &requested.settings);
         let lists = [
             ("dnsSearch domains", stored.dns_search != new.dns_search),

@@ -37,13 +37,18 @@ pub fn resource(size: u64) -> String {
     format!("{PREFIX}{}", in_words(size, "i"))
 }
 
+/// A page size as the hugetlb controller names it, such as `2MB`.
+pub fn cgroup_name(size: u64) -> String {
+    in_words(size, "B")
+}
+
 impl Hierarchies {
     /// Lets a group use so much of what the node has, and nothing of other sizes.
     pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
         let Some(folder) = self.folder("hugetlb", path) else { return Ok(()) };
         for size in OF_NODE.iter().filter(|(_, all)| **all > 0).map(|(size, _)| size) {
-            let file = folder.join(format!("hugetlb.{}.{file}", in_words(*size, "B")));
+            let file = folder.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
             // Where nobody counts them, nobody is held back.
             if file.exists() {
                 fs::write(file, wanted.get(size).copied().unwrap_or(0).to_string())?;

@@ -8,11 +8,14 @@
 mod capacity;
 mod details;
 pub mod devices;
+mod driver;
 mod hierarchy;
 pub mod huge_pages;
 mod pressure;
+mod slices;
 pub mod table;
 mod usage;
 
 pub use capacity::{Capacity, available_memory, capacity, swap_space};
+pub use driver::CgroupDriver;
 pub use hierarchy::Hierarchies;

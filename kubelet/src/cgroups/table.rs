@@ -33,7 +33,7 @@ impl Setting {
 }
 
 /// Period of the CPU quota where none is given, in microseconds.
-const CPU_PERIOD: u64 = 100_000;
+pub(super) const CPU_PERIOD: u64 = 100_000;
 
 /// Devices that any container may use, as v1's device controller spells them: make any node, use only these
 /// (null, zero, full, random, urandom, tty, console, ptmx, pts).
@@ -99,13 +99,17 @@ pub fn cpuset(cpus: String) -> Setting {
 
 /// Settings that replace those of a group that runs: what has no limit any more is said so.
 pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
-    let resources = Resources {
+    limits(version, &replacing(resources))
+}
+
+/// The resources of an update, in which -1 removes a limit.
+pub(super) fn replacing(resources: &Resources) -> Resources {
+    Resources {
         cpu_quota: Some(resources.cpu_quota.unwrap_or(-1)),
         memory_limit: Some(resources.memory_limit.unwrap_or(-1)),
         pids_limit: None,
         ..resources.clone()
-    };
-    limits(version, &resources)
+    }
 }
 
 /// Settings of a container that its pod has not: devices under v1, `own` ones as `b 8:0 rwm`; under v2 whether it dies as a whole
@@ -131,7 +135,7 @@ pub fn devices(own: &[String]) -> impl Iterator<Item = &str> {
 }
 
 /// v1's shares (2 to 262144) on v2's scale (1 to 10000).
-fn weight(shares: u64) -> u64 {
+pub(super) fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 

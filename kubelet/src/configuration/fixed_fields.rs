@@ -18,13 +18,10 @@ const SETTLED: &[(&str, &[&str])] = &[
     ("authorization.mode", &["Webhook"]),
     ("authorization.webhook.cacheAuthorizedTTL", &["5m0s"]),
     ("authorization.webhook.cacheUnauthorizedTTL", &["30s"]),
-    // Who makes groups and who runs containers is one program here, so that they always agree.
-    ("cgroupDriver", &["cgroupfs", "systemd"]),
     ("cgroupRoot", &["/"]),
     ("cgroupsPerQOS", &["true"]),
     ("configMapAndSecretChangeDetectionStrategy", &["Watch"]),
     ("containerLogMaxWorkers", &["1"]),
-    ("containerRuntimeEndpoint", &[]),
     ("contentType", &["application/vnd.kubernetes.protobuf"]),
     ("cpuCFSQuota", &["true"]),
     ("cpuCFSQuotaPeriod", &["100ms"]),

@@ -87,7 +87,8 @@ impl Collector {
     /// Takes note of what is there and in use.
     async fn look(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
         let images = options.images.list_images().await.unwrap_or_default();
-        let used = used(options, pods).await;
+        let mut used = used(options, pods).await;
+        used.extend(images.iter().filter(|image| image.pinned).map(|image| image.id.clone()));
         note(&mut self.known.lock(), &images, &used, now);
         images
     }

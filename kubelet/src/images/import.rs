@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::{
     ImageConfig, ImageRecord, ImageStore,
     archive::{Archive, is_tar_header, missing},
-    compression,
+    compression, docker_archive,
     ingest::Ingest,
     layout::{self, Image, Layer, Platform},
     name,
@@ -80,21 +80,8 @@ impl Import<'_> {
     /// The source is not a valid image archive, or a store cannot be written.
     pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
         let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
-        if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
-            return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
-        }
         let spool = first.staging().place();
-        let mut images = merge_duplicates(layout::images(&self.open(source, &spool)?)?);
-        if let Some(tag) = self.tag {
-            let [image] = &mut images[..] else {
-                return Err(invalid(format!("--tag needs an archive with one image, and this one has {}", images.len())));
-            };
-            image.names.push(tag.to_owned());
-        }
-        let mut imported = Imported::default();
-        for image in &images {
-            imported.images.push(record(image, &mut imported.warnings)?);
-        }
+        let (images, imported) = self.read(source, &spool)?;
         let mut arrivals = Vec::new();
         for store in self.stores {
             let digests = |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
@@ -106,6 +93,52 @@ impl Import<'_> {
             of_store.iter().zip(&imported.images).try_for_each(|(ingest, record)| ingest.finish(record.clone()).map(drop))
         })?;
         Ok(imported)
+    }
+
+    /// Converts every image to a Docker archive, the format that containerd imports, instead of storing it. The archive of the
+    /// n-th image of the result is `n.tar` in `directory`, which the caller removes.
+    ///
+    /// # Errors
+    /// The source is not a valid image archive, or `directory` cannot be written.
+    pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<Imported> {
+        let (images, imported) = self.read(source, &directory.join("spool"))?;
+        for (number, (image, record)) in images.iter().zip(&imported.images).enumerate() {
+            let path = directory.join(format!("{number}.tar"));
+            let mut archive = docker_archive::Writer::new(File::create(&path).map_err(at(&path))?);
+            let members = image.layers.iter().map(|layer| layer.member.as_ref().ok_or_else(|| missing(&layer.name)));
+            let members = members.collect::<io::Result<Vec<_>>>()?;
+            let (mut done, total) = (0, members.iter().map(|member| member.size).sum());
+            for member in members {
+                let contents = compression::observe(member.open()?, |bytes| {
+                    done += bytes.len() as u64;
+                    (self.progress)(Progress::Unpacking { done, total });
+                });
+                archive.add_layer(member.size, contents).map_err(at(&path))?;
+            }
+            // containerd refuses an archive whose image has no name.
+            let names = if record.digests.is_empty() { vec![format!("import@{}", record.id)] } else { record.digests.clone() };
+            archive.finish(&image.config, &[record.tags.clone(), names].concat()).map_err(at(&path))?;
+        }
+        Ok(imported)
+    }
+
+    /// Finds and names the images of an archive. Their layers may be in `spool`.
+    fn read(&self, source: Source<'_>, spool: &Path) -> io::Result<(Vec<Image>, Imported)> {
+        if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
+            return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
+        }
+        let mut images = merge_duplicates(layout::images(&self.open(source, spool)?)?);
+        if let Some(tag) = self.tag {
+            let [image] = &mut images[..] else {
+                return Err(invalid(format!("--tag needs an archive with one image, and this one has {}", images.len())));
+            };
+            image.names.push(tag.to_owned());
+        }
+        let mut imported = Imported::default();
+        for image in &images {
+            imported.images.push(record(image, &mut imported.warnings)?);
+        }
+        Ok((images, imported))
     }
 
     /// Opens the archive in place if possible, and otherwise decompresses it to `spool`.

@@ -11,6 +11,7 @@ mod archive;
 mod compression;
 mod config;
 mod digest;
+pub mod docker_archive;
 pub mod gc;
 mod import;
 mod ingest;

@@ -5,6 +5,7 @@
 
 mod address;
 mod bundle;
+pub mod containerd;
 mod file;
 mod rewrite;
 #[cfg(test)]

@@ -93,6 +93,14 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
     text
 }
 
+/// Drops packets to 127.0.0.0/8 that arrive from outside the node, except those to `load_balancers`. CNI's `portmap` enables
+/// `route_localnet`, which would expose the node's loopback services to pods. Blocks.
+pub fn protect_loopback(load_balancers: Option<LoopbackRange>) -> Result<()> {
+    let except = load_balancers.map(|range| format!(" ip daddr != {range}")).unwrap_or_default();
+    let chain = format!("type filter hook prerouting priority -300; iifname != lo ip daddr 127.0.0.0/8{except} drop;");
+    apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{ chain foreign {{ {chain} }}; }}\n"))
+}
+
 /// Puts a table in place. Blocks.
 pub fn apply(ruleset: &str) -> Result<()> {
     let mut child = Command::new("nft")

@@ -18,7 +18,10 @@ use rtnetlink::{
     packet_route::route::{RouteScope, RouteType},
 };
 
-use super::namespace::{index_of, with_netlink};
+use super::{
+    namespace::{index_of, inside, with_netlink},
+    pod::INTERFACE,
+};
 
 /// The routing table that holds the route for 127.0.0.0/8. The kernel consults it first, so a longer prefix must be here too.
 const LOCAL_TABLE: u32 = 255;
@@ -68,6 +71,18 @@ impl LoopbackRange {
         fs::write(&sysctl, "1").with_context(|| format!("write {sysctl}"))?;
         let route = self.route(index_of(handle, interface).await?).gateway(gateway).build();
         handle.route().add(route).replace().execute().await.with_context(|| format!("add the route to {self}"))
+    }
+
+    /// Routes the range to the default gateway of a pod that a CRI runtime has connected. `pid` is a process of the pod. Blocks.
+    pub(crate) fn route_from_process(self, pid: u32) -> Result<()> {
+        let routes = fs::read_to_string(format!("/proc/{pid}/net/route")).context("read the pod's routes")?;
+        let gateway = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [INTERFACE, "00000000", gateway, ..] => Some(Ipv4Addr::from(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes())),
+            _ => None,
+        };
+        let gateway = routes.lines().find_map(gateway).context("the pod has no default route")?;
+        let namespace = format!("/proc/{pid}/ns/net");
+        inside(namespace.as_ref(), async move |handle| self.route_from_pod(&handle, INTERFACE, gateway).await)
     }
 
     /// Makes the node and its `hostNetwork` pods send to the range from the node's address. The default source, 127.0.0.1,

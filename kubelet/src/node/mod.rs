@@ -35,6 +35,8 @@ use crate::{Options, health::NodeHealth};
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// How often the status is compared with what was sent.
 const LOOK_PERIOD: Duration = Duration::from_secs(10);
+/// How long a status waits for the list of images before it repeats the last one.
+const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
 /// First and longest pause after an error.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(7));
 /// How long registration may fail before a warning: the API servers may be starting too.
@@ -139,9 +141,13 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let mut told_in = 0;
     let mut pause = RETRY.0;
     let mut is_closed = false;
+    let mut images = Vec::new();
     let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
-        let images = options.images.list_images().await.unwrap_or_default();
+        // A runtime that is down or hangs must not delay the status that reports it.
+        if let Ok(Ok(listed)) = tokio::time::timeout(IMAGES_TIMEOUT, options.images.list_images()).await {
+            images = listed;
+        }
         let now = Timestamp::now();
         let told = health.borrow_and_update().clone();
         let seen = own.now();

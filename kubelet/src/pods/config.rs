@@ -69,8 +69,11 @@ pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: Stri
         pod_uid: model::uid(pod).to_owned(),
         pod_name: model::name(pod).to_owned(),
         pod_namespace: model::namespace(pod).to_owned(),
-        annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         attempt,
+        labels: pod.metadata.labels.clone().unwrap_or_default(),
+        annotations: pod.metadata.annotations.clone().unwrap_or_default(),
+        privileged: has_privileged_container(pod),
+        host_pid: processes(pod) == Processes::Node,
         hostname: names::kernel_hostname(options, pod)?,
         host_network: model::host_network(pod),
         resolv_conf: names::resolv_conf(options, pod).to_string(),
@@ -84,6 +87,12 @@ pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: Stri
         host_ports: host_ports(pod),
         runtime_handler,
     })
+}
+
+fn has_privileged_container(pod: &Pod) -> bool {
+    let regular = model::containers(pod).iter().chain(model::init_containers(pod)).map(|spec| &spec.security_context);
+    let ephemeral = model::ephemeral_containers(pod).iter().map(|spec| &spec.security_context);
+    regular.chain(ephemeral).flatten().any(|context| context.privileged == Some(true))
 }
 
 /// Ports of the node that lead to a pod with an address of its own.
@@ -254,9 +263,13 @@ fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, folder: &Path)
 
 /// The AppArmor profile that is to hold a container back: its own choice, else the pod's.
 pub fn apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
+    requested_apparmor(pod, spec).filter(|profile| profile.type_ != "Unconfined")
+}
+
+fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
     let of_pod = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.as_ref();
     let own = spec.security_context.as_ref().and_then(|own| own.app_armor_profile.as_ref());
-    own.or_else(of_pod).filter(|profile| profile.type_ != "Unconfined")
+    own.or_else(of_pod)
 }
 
 /// Why a container may not run although its image is there: it would be root and says that it must not.
@@ -335,10 +348,12 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         merge_image_groups: pod_security.supplemental_groups_policy.as_deref() != Some("Strict"),
         seccomp: parts.seccomp,
         apparmor: apparmor(pod, spec).and_then(|profile| profile.localhost_profile.clone()).unwrap_or_default(),
+        apparmor_unconfined: requested_apparmor(pod, spec).is_some_and(|profile| profile.type_ == "Unconfined"),
         stop_signal: stop_signal.unwrap_or_default(),
         image: parts.image,
         env: parts.environment,
         mounts: parts.mounts,
+        image_mounts: Vec::new(),
         devices: parts.devices,
         cdi_devices: parts.cdi_devices,
     }

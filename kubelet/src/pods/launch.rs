@@ -3,6 +3,7 @@
 //! The slowest steps come first: network policies, volumes and the image. Device plugins and drivers are called only after those.
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -30,7 +31,7 @@ use super::{
 use crate::{
     cgroups::swap_space,
     log_rotation,
-    runtime::{ContainerConfig, ContainerState, Device, Mount, Processes, Resources, RuntimeError},
+    runtime::{ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources, RuntimeError},
     volumes::{self, Access, Folders},
 };
 
@@ -42,6 +43,8 @@ struct Dependencies {
     sources: Sources,
     /// Volumes of its pod.
     folders: Folders,
+    /// IDs of the images that the runtime mounts itself, by volume name.
+    image_volumes: BTreeMap<String, String>,
 }
 
 impl Worker {
@@ -108,8 +111,8 @@ impl Worker {
             sources.files.extend(text.map(|text| ((volume.to_owned(), path.to_owned()), text)));
         }
         self.pods.sees_claims(model::uid(pod), volumes::claim_folders(pod, &folders, &self.drivers.csi));
-        self.image_volumes(pod, &folder, &mut folders).await?;
-        Ok(Dependencies { addresses, sources, folders })
+        let image_volumes = self.image_volumes(pod, &folder, &mut folders).await?;
+        Ok(Dependencies { addresses, sources, folders, image_volumes })
     }
 
     /// How a container is to run; or why it cannot, in Kubernetes' words. A plain process has no `image`.
@@ -122,9 +125,9 @@ impl Worker {
         attempt: u32,
         processes: Processes,
     ) -> Result<ContainerConfig, String> {
-        let Dependencies { addresses, sources, folders } = around;
+        let Dependencies { addresses, sources, folders, image_volumes } = around;
         let status = match &image {
-            Some(image) => self.options.images.image_status(image).await.ok().flatten(),
+            Some(image) => self.options.images.image_status(image).await.map_err(|error| error.to_string())?,
             None => None,
         };
         let user = status.map(|image| image.user).unwrap_or_default();
@@ -134,7 +137,8 @@ impl Worker {
         let given = self.drivers.give(pod, spec).await?;
         let own = self.environment(pod, spec, &sources)?;
         let environment: Vec<_> = given.environment.into_iter().chain(own).collect();
-        let mut seen = mounts::mounts(&self.options, pod, spec, attempt, &folders, &environment, &addresses)?;
+        let (own, image_mounts) = mounts::split(spec, &image_volumes, self.has_recursive_read_only_mounts(), &environment)?;
+        let mut seen = mounts::mounts(&self.options, pod, &own, attempt, &folders, &environment, &addresses)?;
         let blocks = mounts::devices(pod, spec, &folders)?;
         let shown = |block: &Mount| {
             let permissions = if block.read_only { "r" } else { "" }.to_owned();
@@ -153,7 +157,7 @@ impl Worker {
             processes,
             seccomp: config::seccomp(&self.options, pod, spec),
         };
-        let mut config = config::container(pod, spec, parts);
+        let mut config = ContainerConfig { image_mounts, ..config::container(pod, spec, parts) };
         self.add_limits(pod, spec, &mut config.resources);
         Ok(config)
     }
@@ -177,7 +181,10 @@ impl Worker {
         config: ContainerConfig,
     ) -> Result<String, NotStarted> {
         let (runtime, place) = (Arc::clone(&self.options.runtime), sandbox.to_owned());
-        let made = self.make(async move { runtime.create_container(&place, config).await }).await;
+        // The runtime has the sandbox's attempt and handler.
+        let sandbox = config::sandbox(&self.options, pod, 0, String::new());
+        let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
+        let made = self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
         let id = made.map_err(|error| {
             let message = words(error);
             self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
@@ -212,21 +219,30 @@ impl Worker {
         }
     }
 
-    /// Pulls the images that are volumes, and shows their files.
-    async fn image_volumes(&self, pod: &Pod, folder: &Path, folders: &mut Folders) -> Result<(), NotStarted> {
+    /// Pulls the images that are volumes, and mounts them. Returns those that the runtime mounts itself.
+    async fn image_volumes(
+        &self,
+        pod: &Pod,
+        folder: &Path,
+        folders: &mut Folders,
+    ) -> Result<BTreeMap<String, String>, NotStarted> {
+        let mut left_to_runtime = BTreeMap::new();
         for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
             let Some(source) = &volume.image else { continue };
             let reference = source.reference.as_deref().unwrap_or_default();
             let at = folder.join("kubernetes.io~image").join(&volume.name);
             let image = self.image_named(pod, None, reference, source.pull_policy.as_deref()).await.map_err(NotStarted::from)?;
-            self.options.images.mount_image(&image, &at).await.map_err(|error| {
+            let mounted = self.options.images.mount_image(&image, &at).await.map_err(|error| {
                 let message = format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
                 self.event(pod, EventType::Warning, "FailedMount", &message);
                 NotStarted::new("ContainerCreating", message)
             })?;
-            folders.insert(volume.name.clone(), at);
+            match mounted {
+                ImageVolume::MountedOnNode => drop(folders.insert(volume.name.clone(), at)),
+                ImageVolume::MountedByRuntime => drop(left_to_runtime.insert(volume.name.clone(), image)),
+            }
         }
-        Ok(())
+        Ok(left_to_runtime)
     }
 
     async fn after_start(&self, pod: &Pod, spec: &ContainerSpec, id: &str, observed: &Observed) {

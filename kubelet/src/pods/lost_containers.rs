@@ -9,8 +9,10 @@ use k8s_openapi::{
 use super::model::{self, Observed, WorkerState};
 use crate::runtime::{Container, ContainerState};
 
-/// What identifiers begin with in the API.
-pub const SCHEME: &str = "kontiki://";
+/// The runtime's ID in a `containerID` of the API, which is `RUNTIME://ID`.
+pub fn runtime_id(api_id: &str) -> Option<&str> {
+    api_id.split_once("://").map(|(_, id)| id)
+}
 
 impl Observed {
     /// Adds lost containers as they were last seen: what has run does not run again where its policy forbids it.
@@ -37,8 +39,7 @@ impl WorkerState {
             [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
         });
         let statuses: Vec<&ContainerStatus> = lists.flatten().flatten().collect();
-        let has_id =
-            |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(|api_id| api_id.strip_prefix(SCHEME)) == Some(id);
+        let has_id = |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(runtime_id) == Some(id);
         // The API may still show a container as running after its replacement has started.
         self.lost_at.retain(|id, _| {
             observed.containers.iter().any(|container| container.id == *id)
@@ -56,7 +57,7 @@ impl WorkerState {
 
 /// The container that a status tells of; none if it has not run.
 pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
-    let id = status.container_id.as_deref()?.strip_prefix(SCHEME)?;
+    let id = runtime_id(status.container_id.as_deref()?)?;
     let states = [&status.state, &status.last_state].into_iter().flatten();
     let mut ends = states.clone().filter_map(|state| state.terminated.as_ref());
     let end = ends.find(|end| end.container_id.as_deref() == status.container_id.as_deref());

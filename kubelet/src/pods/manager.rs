@@ -26,7 +26,7 @@ use super::{
     model::{self, Ended},
     pod_list::Pods,
     qos_cgroups,
-    worker::{Desired, Shared, Worker},
+    worker::{Desired, Shared, Worker, retry_runtime},
 };
 use crate::{
     Options,
@@ -235,7 +235,7 @@ fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Ended>) -> bool {
 async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
     // What is there is looked at before who is known: a pod that comes meanwhile is nobody's remains.
     let folders: Vec<_> = std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
-    let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
+    let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
     let known = pods.list();
     remove_sandboxes(&options.runtime, &sandboxes, &known).await;
     let is_known = |uid: &str| known.iter().any(|pod| model::uid(pod) == uid);

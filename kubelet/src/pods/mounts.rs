@@ -1,7 +1,7 @@
 //! A container's mounts: volumes, and the files that the kubelet writes for it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::IpAddr,
     os::unix::fs::{FileTypeExt, PermissionsExt},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Options,
-    runtime::{Mount, Propagation},
+    runtime::{ImageMount, Mount, Propagation},
     volumes::{self, Folders, sub_path},
 };
 
@@ -52,6 +52,36 @@ fn is_only_read(pod: &Pod, name: &str) -> bool {
     volumes.iter().any(|volume| volume.name == name && volumes::is_only_read(volume))
 }
 
+/// `is_supported` decides for `IfPossible`.
+pub fn is_recursive_read_only(mount: &VolumeMount, is_supported: bool) -> bool {
+    match mount.recursive_read_only.as_deref() {
+        Some("Enabled") => true,
+        Some("IfPossible") => is_supported,
+        _ => false,
+    }
+}
+
+/// Adapts a container's volume mounts to the runtime. Returns the container with the mounts that the kubelet provides, and the
+/// mounts of `image_volumes`: the IDs of the images that the runtime mounts itself, by volume name.
+pub fn split(
+    spec: &ContainerSpec,
+    image_volumes: &BTreeMap<String, String>,
+    has_recursive_read_only: bool,
+    environment: &[(String, String)],
+) -> Result<(ContainerSpec, Vec<ImageMount>), String> {
+    let (mut own, mut images) = (Vec::new(), Vec::new());
+    for mount in spec.volume_mounts.iter().flatten() {
+        if let Some(image) = image_volumes.get(&mount.name) {
+            let sub_path = part(mount, environment)?.unwrap_or_default();
+            images.push(ImageMount { image: image.clone(), sub_path, container_path: Path::new("/").join(&mount.mount_path) });
+        } else {
+            let recursive_read_only = is_recursive_read_only(mount, has_recursive_read_only).then(|| "Enabled".to_owned());
+            own.push(VolumeMount { recursive_read_only, ..mount.clone() });
+        }
+    }
+    Ok((ContainerSpec { volume_mounts: Some(own), ..spec.clone() }, images))
+}
+
 /// What a container sees of a volume that is seen at `host_path`.
 fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
     let propagation = match mount.mount_propagation.as_deref() {
@@ -64,7 +94,7 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
         host_path,
         container_path: Path::new("/").join(&mount.mount_path),
         read_only: read_only || is_only_read(pod, &mount.name),
-        recursive_read_only: read_only && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible")),
+        recursive_read_only: read_only && is_recursive_read_only(mount, true),
         propagation,
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    lost_containers::SCHEME,
+    lost_containers::runtime_id,
     model::{self, Observed},
     worker::Worker,
 };
@@ -144,7 +144,7 @@ impl Worker {
 fn known(pod: &Pod, id: &str) -> Verdicts {
     let Some(status) = &pod.status else { return Verdicts::default() };
     let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
-    let same = |status: &&ContainerStatus| status.container_id.as_deref().and_then(|told| told.strip_prefix(SCHEME)) == Some(id);
+    let same = |status: &&ContainerStatus| status.container_id.as_deref().and_then(runtime_id) == Some(id);
     let Some(status) = all.into_iter().find(same) else { return Verdicts::default() };
     Verdicts { started: status.started.filter(|started| *started), ready: Some(status.ready).filter(|ready| *ready), live: None }
 }

@@ -14,7 +14,10 @@ use kontiki_api::resources::{SECRETS, SERVICE_ACCOUNTS};
 use kontiki_client::events::EventType;
 use serde_json::Value;
 
-use super::{model, worker::Worker};
+use super::{
+    model,
+    worker::{Worker, retry_runtime},
+};
 use crate::{
     images::{
         access::Credential,
@@ -86,7 +89,7 @@ impl Worker {
                 });
             }
         };
-        let here = self.options.images.image_status(image).await.ok().flatten();
+        let here = retry_runtime(|| self.options.images.image_status(image)).await;
         let policy = policy(image, pull_policy);
         if let Some(here) = here.filter(|_| policy != "Always")
             && self.may_use(pod, image, &name, &here.id).await

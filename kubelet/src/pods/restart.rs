@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, ContainerStatus, Pod};
 
 use super::{
-    lost_containers::SCHEME,
+    lost_containers::runtime_id,
     model::{self, Observed, WorkerState},
 };
 use crate::runtime::{Container, ContainerState};
@@ -99,7 +99,7 @@ impl WorkerState {
         };
         let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
         let ends = all.filter(is_waiting).filter_map(|status| status.last_state.as_ref()?.terminated.as_ref());
-        let ids = ends.filter_map(|end| end.container_id.as_deref()?.strip_prefix(SCHEME));
+        let ids = ends.filter_map(|end| runtime_id(end.container_id.as_deref()?));
         self.replaced.extend(ids.map(str::to_owned));
     }
 }

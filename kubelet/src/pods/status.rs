@@ -12,10 +12,9 @@ use serde_json::{Value, json};
 
 pub use self::conditions::owned;
 use super::{
-    config,
-    lost_containers::{self, SCHEME},
+    config, lost_containers,
     model::{self, Observed, WorkerState, is_sidecar},
-    plan, resize,
+    mounts, plan, resize,
 };
 use crate::runtime::{Container, ContainerState};
 
@@ -31,6 +30,10 @@ pub struct Input<'a> {
     pub waiting: &'a BTreeMap<String, (String, String)>,
     /// Addresses of the node.
     pub node_ips: &'a [IpAddr],
+    /// The runtime's name, with which container IDs begin.
+    pub runtime_name: &'a str,
+    /// Whether the runtime supports `recursiveReadOnly`.
+    pub has_recursive_read_only_mounts: bool,
     /// Now.
     pub now: Timestamp,
 }
@@ -173,7 +176,7 @@ impl Input<'_> {
             "lastState": last,
         });
         if let Some(newest) = newest {
-            status["containerID"] = json!(format!("{SCHEME}{}", newest.id));
+            status["containerID"] = json!(self.container_id(newest));
             if let Some(user) = &newest.user {
                 let linux = json!({ "uid": user.uid, "gid": user.gid, "supplementalGroups": user.groups });
                 status["user"] = json!({ "linux": linux });
@@ -184,7 +187,8 @@ impl Input<'_> {
         } else if newest.is_some() {
             self.resources(spec, newest, &mut status);
         }
-        let mounts: Vec<_> = spec.volume_mounts.iter().flatten().map(volume_mount).collect();
+        let mounts = spec.volume_mounts.iter().flatten();
+        let mounts: Vec<_> = mounts.map(|mount| volume_mount(mount, self.has_recursive_read_only_mounts)).collect();
         if !mounts.is_empty() {
             status["volumeMounts"] = json!(mounts);
         }
@@ -197,7 +201,7 @@ impl Input<'_> {
         let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
         let known = all.into_iter().find(|known| known.name == newest.name)?;
         // While it waited for its next start, its own end was told of as the last.
-        let own = format!("{SCHEME}{}", newest.id);
+        let own = self.container_id(newest);
         let is_another = |end: &ContainerStateTerminated| end.container_id.as_ref() != Some(&own);
         match lost_containers::last_seen(known) {
             Some(mut before) if before.id != newest.id => {
@@ -242,13 +246,17 @@ impl Input<'_> {
         status["resources"] = json!(has);
     }
 
+    fn container_id(&self, container: &Container) -> String {
+        format!("{}://{}", self.runtime_name, container.id)
+    }
+
     fn terminated(&self, container: &Container) -> Value {
         let unknown = container.state == ContainerState::Unknown;
         let lost_at = self.memory.lost_at.get(&container.id).copied().filter(|_| unknown);
         let mut terminated = json!({
             "exitCode": if unknown { LOST_CODE } else { container.exit_code },
             "reason": if unknown { LOST } else { container.reason.as_str() },
-            "containerID": format!("{SCHEME}{}", container.id),
+            "containerID": self.container_id(container),
             "startedAt": time_of(container.started_at),
             "finishedAt": time_of(lost_at.unwrap_or(container.finished_at)),
         });
@@ -332,15 +340,21 @@ impl Input<'_> {
             return self.node_ips.iter().map(ToString::to_string).collect();
         }
         let newest = self.observed.sandboxes.iter().max_by_key(|sandbox| sandbox.attempt);
-        newest.map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
+        let ips = newest.map(|sandbox| sandbox.ips.clone()).unwrap_or_default();
+        if !ips.is_empty() {
+            return ips;
+        }
+        // A CRI runtime forgets the addresses of a stopped sandbox.
+        let reported = self.pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
+        reported.map(|address| address.ip.clone()).collect()
     }
 }
 
-fn volume_mount(mount: &VolumeMount) -> Value {
+fn volume_mount(mount: &VolumeMount, has_recursive_read_only: bool) -> Value {
     let mut status = json!({ "name": mount.name, "mountPath": mount.mount_path });
     if mount.read_only == Some(true) {
         status["readOnly"] = json!(true);
-        let recursive = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+        let recursive = mounts::is_recursive_read_only(mount, has_recursive_read_only);
         status["recursiveReadOnly"] = json!(if recursive { "Enabled" } else { "Disabled" });
     }
     status

@@ -66,7 +66,17 @@ impl Worker {
             }
         }
         let now = Timestamp::now();
-        let mut built = Input { pod, observed, memory, waiting: &waits, node_ips: &self.options.node_ips, now }.build();
+        let mut built = Input {
+            pod,
+            observed,
+            memory,
+            waiting: &waits,
+            node_ips: &self.options.node_ips,
+            runtime_name: &self.runtime_name(),
+            has_recursive_read_only_mounts: self.has_recursive_read_only_mounts(),
+            now,
+        }
+        .build();
         self.drivers.devices.add_health_to_status(model::uid(pod), &mut built);
         self.drivers.claims.add_health_to_status(pod, &mut built);
         status.send_if_modified(|before| {

@@ -20,6 +20,9 @@ const LEAST: Duration = Duration::from_secs(2);
 /// A hook ends with its container; what hangs nevertheless is given up so long after the container's time.
 const HOOK_END: Duration = Duration::from_secs(60);
 
+/// Pause after a stop that failed.
+const RETRY: Duration = Duration::from_secs(1);
+
 /// Who has ended of containers that are ended together.
 #[derive(Default)]
 pub(super) struct Ended(watch::Sender<BTreeSet<String>>);
@@ -57,6 +60,8 @@ impl Worker {
             let left = grace.saturating_sub(began.elapsed()).max(LEAST);
             if let Err(error) = self.options.runtime.stop_container(id, left).await {
                 tracing::warn!(pod = model::describe(pod), container = name, %error, "cannot stop a container");
+                // The worker plans the same stop again at once.
+                tokio::time::sleep(RETRY).await;
             }
         };
         end_after(self.before_stop(pod, stop, observed), *grace, end).await;

@@ -34,11 +34,29 @@ use crate::{
     metrics,
     node::own::OwnNode,
     probes::Kind,
+    runtime::RuntimeError,
     volumes::{
         Tokens,
         objects::{Objects, User},
     },
 };
+
+/// Mean interval between calls to a runtime that is down.
+const RUNTIME_RETRY: Duration = Duration::from_millis(500);
+
+/// Repeats a call until the runtime responds. The node's Ready condition reports the outage.
+pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>>(call: impl Fn() -> F) -> T {
+    let mut attempts = 0_u32;
+    loop {
+        attempts += 1;
+        match call().await {
+            Ok(response) => return response,
+            Err(error) if attempts.is_multiple_of(120) => tracing::warn!(%error, "still waiting for the container runtime"),
+            Err(error) => tracing::debug!(%error, "waiting for the container runtime"),
+        }
+        tokio::time::sleep(RUNTIME_RETRY.mul_f64(0.5 + rand::random::<f64>())).await;
+    }
+}
 
 /// What the API says of a pod.
 #[derive(Clone)]
@@ -170,6 +188,8 @@ impl Worker {
             memory: &memory,
             waiting: &plan.waiting,
             node_ips: &self.options.node_ips,
+            runtime_name: &self.runtime_name(),
+            has_recursive_read_only_mounts: self.has_recursive_read_only_mounts(),
             now,
         };
         if is_terminal(input.phase()) && self.drivers.hold(&pod) {
@@ -194,11 +214,21 @@ impl Worker {
         (pod, observed, plan)
     }
 
+    /// The pod's state in the runtime. Waits while the runtime is down: acting on a guess could start the pod twice.
     pub(super) async fn observe(&self, uid: &str) -> Observed {
         self.making.wait().await;
-        let (mut sandboxes, containers) = self.options.runtime.pod_state(uid).await.unwrap_or_default();
+        let (mut sandboxes, containers) = retry_runtime(|| self.options.runtime.pod_state(uid)).await;
         sandboxes.sort_by_key(|sandbox| sandbox.attempt);
         Observed { sandboxes, containers }
+    }
+
+    /// Such as `containerd`.
+    pub(super) fn runtime_name(&self) -> String {
+        self.options.runtime.version().split("://").next().unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn has_recursive_read_only_mounts(&self) -> bool {
+        self.health.follow().borrow().runtime.has_recursive_read_only_mounts()
     }
 
     fn check_deadline(&self, pod: &Pod, now: Timestamp) {

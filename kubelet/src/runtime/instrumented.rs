@@ -3,14 +3,14 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use tokio::{net::TcpStream, sync::broadcast, time::Instant};
+use tokio::{sync::broadcast, time::Instant};
 
 use super::{
     CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    ImageService, NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
-    SandboxStats,
+    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
+    Sandbox, SandboxConfig, SandboxStats,
 };
-use crate::{images::Found, metrics};
+use crate::{cgroups::CgroupDriver, images::Found, metrics};
 
 /// Forwards each call to a service, and records its duration and result.
 pub struct Instrumented<S: ?Sized>(pub Arc<S>);
@@ -60,8 +60,13 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         self.0.runs_processes(sandbox_id)
     }
 
-    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
-        timed("create_container", self.0.create_container(sandbox_id, config)).await
+    async fn create_container(
+        &self,
+        sandbox_id: &str,
+        config: ContainerConfig,
+        sandbox: SandboxConfig,
+    ) -> Result<String, RuntimeError> {
+        timed("create_container", self.0.create_container(sandbox_id, config, sandbox)).await
     }
 
     async fn start_container(&self, id: &str) -> Result<(), RuntimeError> {
@@ -92,11 +97,11 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("exec", self.0.exec(id, request)).await
     }
 
-    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
-        timed("attach", self.0.attach(id, stdin)).await
+    async fn attach(&self, id: &str, stdin: bool, tty: bool) -> Result<ExecSession, RuntimeError> {
+        timed("attach", self.0.attach(id, stdin, tty)).await
     }
 
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<TcpStream, RuntimeError> {
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError> {
         timed("port_forward", self.0.connect(sandbox_id, port)).await
     }
 
@@ -131,13 +136,17 @@ impl ImageService for Instrumented<dyn ImageService> {
         timed("remove_image", self.0.remove_image(image)).await
     }
 
-    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError> {
+    async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError> {
         self.0.mount_image(image, at).await
     }
 }
 
 #[async_trait]
 impl CgroupManager for Instrumented<dyn CgroupManager> {
+    fn driver(&self) -> CgroupDriver {
+        self.0.driver()
+    }
+
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         timed("update_podsandbox_resources", self.0.update_sandbox(id, resources)).await
     }

@@ -4,8 +4,10 @@
 //! are the node's own duty. A restarted kubelet finds what outlived it with [`RuntimeService::list_sandboxes`] and
 //! [`RuntimeService::list_containers`]. Every operation is idempotent: stopping what has stopped and removing what is gone succeed.
 
+pub mod cri;
 pub mod embedded;
 pub mod instrumented;
+mod masked_paths;
 mod registry_auth;
 mod seccomp;
 mod services;
@@ -20,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::{
     registry_auth::RegistryAuth,
     seccomp::Seccomp,
-    services::{CgroupManager, ImageService, RuntimeService},
+    services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{
         ContainerDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
         Throttling, Traffic, Transfer, Usage,
@@ -66,10 +68,16 @@ pub struct SandboxConfig {
     pub pod_name: String,
     /// Namespace of the pod.
     pub pod_namespace: String,
-    /// Annotations of the pod.
-    pub annotations: BTreeMap<String, String>,
     /// Counts up when the sandbox of one pod is made again.
     pub attempt: u32,
+    /// The pod's labels.
+    pub labels: BTreeMap<String, String>,
+    /// The pod's annotations, which configure runtimes such as Kata and some CNI plugins.
+    pub annotations: BTreeMap<String, String>,
+    /// Whether any of the pod's containers is privileged.
+    pub privileged: bool,
+    /// Whether the pod shares the node's PID namespace.
+    pub host_pid: bool,
     /// Host name inside the pod.
     pub hostname: String,
     /// Whether the pod shares the node's network.
@@ -194,6 +202,8 @@ pub struct ContainerConfig {
     pub env: Vec<(String, String)>,
     /// Files and folders of the node.
     pub mounts: Vec<Mount>,
+    /// Image volumes that the runtime mounts itself.
+    pub image_mounts: Vec<ImageMount>,
     /// Devices of the node that the container may use.
     pub devices: Vec<Device>,
     /// Names of devices that files of vendors on the node describe, such as `vendor.com/gpu=gpu0`.
@@ -236,6 +246,8 @@ pub struct ContainerConfig {
     pub seccomp: Seccomp,
     /// AppArmor profile of the node that holds it back; none where empty.
     pub apparmor: String,
+    /// Whether it opts out of the default AppArmor profile that a CRI runtime applies.
+    pub apparmor_unconfined: bool,
     /// Signal that asks it to end; the image's where empty.
     pub stop_signal: String,
 }
@@ -312,7 +324,7 @@ pub struct Container {
     pub reason: String,
     /// Further words on the end.
     pub message: String,
-    /// Process identifier of the first process in the node's namespace; 0 when not running.
+    /// Process identifier of the first process in the node's namespace; 0 when not running, and with a CRI runtime.
     pub pid: u32,
     /// Absolute path of the log.
     pub log_path: PathBuf,
@@ -346,6 +358,8 @@ pub struct Image {
     pub size: u64,
     /// User of the image, as written in it.
     pub user: String,
+    /// Exempt from garbage collection, because the runtime needs it.
+    pub pinned: bool,
 }
 
 /// A command to run in a container with its streams attached.

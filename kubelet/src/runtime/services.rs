@@ -1,15 +1,45 @@
 //! The traits that a container runtime implements: CRI's two services, and the cgroup duties that CRI leaves to the kubelet.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use async_trait::async_trait;
-use tokio::sync::broadcast;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::broadcast,
+};
 
 use super::{
     Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image, NodeStats,
     RegistryAuth, Resources, RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
-use crate::images::Found;
+use crate::{cgroups::CgroupDriver, images::Found};
+
+/// A connection to a port of a pod. A read error of kind [`std::io::ErrorKind::Other`] is a message for the user.
+pub trait PortStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PortStream for T {}
+
+/// How the files of an image volume reach a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImageVolume {
+    /// They are mounted at the requested directory, which is then a volume like any other.
+    MountedOnNode,
+    /// The container's configuration must have an [`ImageMount`].
+    MountedByRuntime,
+}
+
+/// An image volume in a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImageMount {
+    /// The image's ID.
+    pub image: String,
+    /// A directory of the image; empty for its root.
+    pub sub_path: String,
+    /// Path in the container.
+    pub container_path: PathBuf,
+}
 
 /// Runs sandboxes and containers, like CRI's `RuntimeService`.
 #[async_trait]
@@ -24,7 +54,7 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
     /// Removes a stopped sandbox and its containers.
     async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError>;
-    /// Sandboxes and containers of the pod with this UID.
+    /// Sandboxes and containers of the pod with this UID. An error means that they are unknown, not that there are none.
     async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError>;
     /// All sandboxes of the node.
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
@@ -32,8 +62,13 @@ pub trait RuntimeService: Send + Sync + 'static {
     fn runs_processes(&self, _sandbox_id: &str) -> bool {
         false
     }
-    /// Creates a container and returns its ID.
-    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError>;
+    /// Creates a container and returns its ID. `sandbox` is derived from the pod anew, as CRI requires.
+    async fn create_container(
+        &self,
+        sandbox_id: &str,
+        config: ContainerConfig,
+        sandbox: SandboxConfig,
+    ) -> Result<String, RuntimeError>;
     /// Starts a container.
     async fn start_container(&self, id: &str) -> Result<(), RuntimeError>;
     /// Sends the image's stop signal (SIGTERM by default), and SIGKILL after `grace`. Returns once the container has exited.
@@ -49,9 +84,9 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Runs a command in a container with its streams attached.
     async fn exec(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError>;
     /// Attaches to the input and output of a running container.
-    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError>;
+    async fn attach(&self, id: &str, stdin: bool, tty: bool) -> Result<ExecSession, RuntimeError>;
     /// Connects to a port on the pod's loopback address.
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<tokio::net::TcpStream, RuntimeError>;
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError>;
     /// Replaces the limits of a running container.
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
     /// Moves a running container to these CPUs, such as `0,2-3`.
@@ -63,7 +98,7 @@ pub trait RuntimeService: Send + Sync + 'static {
 /// Pulls, lists and removes images, like CRI's `ImageService`.
 #[async_trait]
 pub trait ImageService: Send + Sync + 'static {
-    /// Pulls an image and returns its ID. `found` is called with the ID first, and fails the pull if it fails.
+    /// Pulls an image and returns its ID. `found` is called with the ID before the image is visible, and can fail the pull.
     async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError>;
     /// The image of that name, if it is on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
@@ -71,13 +106,15 @@ pub trait ImageService: Send + Sync + 'static {
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError>;
     /// Removes an image.
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
-    /// Mounts an image's files read-only at a directory of the node. Idempotent.
-    async fn mount_image(&self, image: &str, at: &Path) -> Result<(), RuntimeError>;
+    /// Mounts an image's files read-only at a directory of the node, unless the runtime does that itself. Idempotent.
+    async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError>;
 }
 
 /// Sets the limits of the pod and QoS cgroups, and reads the resource usage of containers, pods and the node.
 #[async_trait]
 pub trait CgroupManager: Send + Sync + 'static {
+    /// The cgroup driver in effect.
+    fn driver(&self) -> CgroupDriver;
     /// Replaces the limits of a sandbox's pod cgroup.
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
     /// Sets the limits of a parent cgroup of several pods, creating it if it does not exist.

@@ -55,6 +55,11 @@ pub struct RuntimeStatus {
 }
 
 impl RuntimeStatus {
+    /// Whether the default handler supports `recursiveReadOnly`.
+    pub fn has_recursive_read_only_mounts(&self) -> bool {
+        self.handlers.iter().any(|handler| handler.name.is_empty() && handler.recursive_read_only_mounts)
+    }
+
     /// Why only `hostNetwork` pods can start, in Kubernetes' wording.
     pub fn network_error(&self) -> Option<String> {
         let NotReady { reason, message } = self.network_not_ready.as_ref()?;

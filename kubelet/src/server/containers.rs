@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use crate::{
     pods::{
         config,
-        lost_containers::{SCHEME, last_seen},
+        lost_containers::{last_seen, runtime_id},
         model,
     },
     runtime::{Container, ContainerState},
@@ -39,7 +39,7 @@ pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Contai
 /// Identifier of the container that ended before the one that is, or will be.
 fn last_ended<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let ended = status(pod, name)?.last_state.as_ref()?.terminated.as_ref()?;
-    ended.container_id.as_deref()?.strip_prefix(SCHEME)
+    runtime_id(ended.container_id.as_deref()?)
 }
 
 fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {

@@ -36,6 +36,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::streams::spdy;
 pub use self::{logs::last_lines, system_logs::folder as log_folder};
 use crate::{
     Error, Options,
@@ -313,7 +314,7 @@ impl Shared {
     fn attach(&self, container: Container, query: &Query, request: Request<Incoming>) -> Response<Body> {
         let wanted = streams::StreamOptions::of(query);
         let runtime = Arc::clone(&self.runtime);
-        let begin = async move { runtime.attach(&container.id, wanted.stdin).await };
+        let begin = async move { runtime.attach(&container.id, wanted.stdin, wanted.tty).await };
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }
 

@@ -4,6 +4,7 @@ mod certificate_rotation;
 mod hooks;
 mod options;
 mod processes;
+mod runtime;
 mod shim;
 
 use std::{
@@ -31,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::certificate_rotation::warn_if_rotation_is_ignored;
 pub use self::options::{Disabled, Options};
+pub use self::runtime::endpoint_file;
 use crate::{
     client,
     files::{self, read_text},
@@ -79,9 +81,10 @@ pub(crate) async fn run_with(
     files::restrict(&options.data_dir);
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
     let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
-    let runtime = Arc::new(start_runtime(&options, hierarchies, ranges, recorder, configuration.pulls_max).await?);
-    let programs_routes = options.pod_routes.is_enabled(has_external_network(&options));
-    let routes_pods = programs_routes || !has_external_network(&options);
+    let runtime = runtime::start(&options, &configuration, hierarchies, ranges, recorder).await?;
+    let has_external_network = configuration.runtime_endpoint.is_some() || options.cni.is_some();
+    let programs_routes = options.pod_routes.is_enabled(has_external_network);
+    let routes_pods = programs_routes || !has_external_network;
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
     let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
@@ -89,9 +92,9 @@ pub(crate) async fn run_with(
         .then(|| Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel));
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
-        runtime: runtime.clone(),
-        images: runtime.clone(),
-        cgroups: runtime,
+        runtime: runtime.containers,
+        images: runtime.images,
+        cgroups: runtime.cgroups,
         node_name: options.node_name.clone(),
         node_ips: options.node_ips.clone(),
         labels: options.labels,
@@ -182,9 +185,12 @@ fn read_kubelet_configuration(path: &Path) -> Result<Configuration> {
 }
 
 fn kubelet_configuration(options: &Options) -> Result<Configuration> {
-    let Some(path) = &options.kubelet_config else { return Ok(Configuration::default()) };
-    let configuration = read_kubelet_configuration(path)?;
-    if let Some(domain) = configuration.cluster_domain.as_ref().filter(|domain| **domain != options.cluster_domain) {
+    let mut configuration = options.kubelet_config.as_deref().map(read_kubelet_configuration).transpose()?.unwrap_or_default();
+    configuration.runtime_endpoint = options.runtime_endpoint.clone().or(configuration.runtime_endpoint);
+    runtime::check(options, &configuration)?;
+    if let Some(path) = &options.kubelet_config
+        && let Some(domain) = configuration.cluster_domain.as_ref().filter(|domain| **domain != options.cluster_domain)
+    {
         bail!("{}: clusterDomain {domain:?} differs from --cluster-domain {:?}", path.display(), options.cluster_domain);
     }
     Ok(configuration)
@@ -206,7 +212,7 @@ fn pod_nameservers(configuration: &Configuration, cluster_dns: Ipv4Addr) -> Vec<
     if configuration.dns_servers.is_empty() { vec![IpAddr::V4(cluster_dns)] } else { configuration.dns_servers.clone() }
 }
 
-async fn start_runtime(
+async fn start_embedded_runtime(
     options: &Options,
     hierarchies: Hierarchies,
     pod_ranges: watch::Receiver<Vec<PodRange>>,
@@ -235,11 +241,6 @@ async fn start_runtime(
         recorder,
     };
     embedded::Embedded::start(runtime).await.context("start the container runtime")
-}
-
-/// Whether something other than the built-in pod network connects the pods.
-fn has_external_network(options: &Options) -> bool {
-    options.cni.is_some()
 }
 
 /// The listen address that covers all of the node's addresses.

@@ -6,7 +6,10 @@ use std::{
     path::PathBuf,
 };
 
-use kontiki_kubelet::network::{cni, load_balancers::LoopbackRange, routes::PodRoutes};
+use kontiki_kubelet::{
+    network::{cni, load_balancers::LoopbackRange, routes::PodRoutes},
+    runtime::cri::Endpoint,
+};
 
 use crate::files::Pair;
 
@@ -35,6 +38,8 @@ pub struct Options {
     pub log_dir: PathBuf,
     /// Directory for state that must not survive a reboot.
     pub run_dir: PathBuf,
+    /// The socket of a CRI runtime. Overrides the KubeletConfiguration's; without either, the embedded runtime is used.
+    pub runtime_endpoint: Option<Endpoint>,
     /// Parent cgroup of all pods; empty for the default.
     pub cgroup_root: String,
     /// The cluster's CA certificate.

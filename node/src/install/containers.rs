@@ -7,15 +7,20 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_kubelet::{cgroups::Hierarchies, pods::config::GROUPS};
+use kontiki_kubelet::{
+    cgroups::Hierarchies,
+    pods::config::GROUPS,
+    runtime::{RuntimeService, cri},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{config::Layout, list};
+use crate::agent::endpoint_file;
 
 /// Time between SIGTERM and SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -30,6 +35,7 @@ pub(super) fn sandbox_root(layout: &Layout) -> PathBuf {
 pub(super) async fn terminate(layout: &Layout) -> Result<()> {
     let sandboxes = list(&sandbox_root(layout))?;
     let hierarchies = Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
+    remove_cri_pods(layout, &hierarchies).await?;
     // A sandbox without a record has no cgroup yet.
     let cgroups: Vec<String> = sandboxes.iter().filter_map(|at| pod_cgroup(&fs::read(at.join("record.json")).ok()?)).collect();
     let directories: Vec<PathBuf> = cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
@@ -43,6 +49,31 @@ pub(super) async fn terminate(layout: &Layout) -> Result<()> {
         super::remove_if_empty(&directory);
     }
     Ok(())
+}
+
+/// Terminates and removes the pods of the CRI runtime that the node has used, if any. Its images stay.
+async fn remove_cri_pods(layout: &Layout, hierarchies: &Hierarchies) -> Result<()> {
+    let file = endpoint_file(&layout.run_dir);
+    let Ok(endpoint) = fs::read_to_string(&file) else { return Ok(()) };
+    let remove = async {
+        let options = cri::Options {
+            endpoint: endpoint.parse().map_err(anyhow::Error::msg)?,
+            hierarchies: hierarchies.clone(),
+            cgroup_driver: None,
+            data: layout.data_dir.clone(),
+            pod_ranges: watch::channel(Vec::new()).1,
+            load_balancers: None,
+            pulls_max: 1,
+        };
+        let runtime = cri::Cri::start(options).await;
+        let containers = runtime.list_containers().await?;
+        futures::future::try_join_all(containers.iter().map(|one| runtime.stop_container(&one.id, GRACE_PERIOD))).await?;
+        for sandbox in runtime.list_sandboxes().await? {
+            runtime.remove_sandbox(&sandbox.id).await?;
+        }
+        anyhow::Ok(fs::remove_file(&file)?)
+    };
+    remove.await.with_context(|| format!("remove the pods of {endpoint} (to leave them, delete {})", file.display()))
 }
 
 /// The cgroup in a sandbox's record. Anything but a pod's cgroup is rejected, because its processes are about to be killed.

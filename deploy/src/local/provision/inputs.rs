@@ -12,8 +12,8 @@ use kontiki_kubelet::configuration::Configuration;
 
 use super::{RegistrySources, read_spec, registries};
 use crate::{
-    local::{faults, paths::Paths, supervisor},
-    spec::{ClusterSpec, Formation, Node, Request},
+    local::{containerd::Programs, faults, paths::Paths, supervisor},
+    spec::{ClusterSpec, Formation, Node, Request, Runtime},
 };
 
 /// The validated spec of the cluster, with a host port for every port mapping. Writes nothing.
@@ -38,6 +38,11 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
                 spec.validate()?;
             }
         }
+    }
+    if spec.runtime == Runtime::Containerd {
+        ensure!(spec.process_runtime != Some(true), "--enable-process-runtime requires the embedded runtime");
+        Programs::find(paths)?;
+        sources.check_for_containerd()?;
     }
     Ok(spec)
 }

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The file that the agent reads.
-pub(super) const FILE: &str = "registries.yaml";
+pub const FILE: &str = "registries.yaml";
 const FROM_KIND: &str = "registries.from-config";
 const FROM_FLAG: &str = "registries.from-flag";
 
@@ -39,6 +39,8 @@ pub struct RegistrySources {
 struct Source {
     text: Vec<u8>,
     tls_files: Vec<(PathBuf, Vec<u8>)>,
+    /// Why containerd cannot use it.
+    containerd_error: Option<String>,
 }
 
 impl Source {
@@ -49,11 +51,18 @@ impl Source {
         let (rewritten, tls_files) = registries.bundle(Path::new(&format!("{prefix}.tls")));
         // The original has the user's comments.
         let text = if tls_files.is_empty() { text } else { rewritten };
-        Ok((Self { text: text.into_bytes(), tls_files }, registries.warnings().to_vec()))
+        let containerd_error = registries.for_containerd(Path::new("")).err().map(|error| error.to_string());
+        Ok((Self { text: text.into_bytes(), tls_files, containerd_error }, registries.warnings().to_vec()))
     }
 }
 
 impl RegistrySources {
+    /// Fails if a source has a setting that containerd lacks.
+    pub(super) fn check_for_containerd(&self) -> Result<()> {
+        let mut sources = self.flag.iter().chain(self.kind.iter().flat_map(BTreeMap::values));
+        sources.find_map(|source| source.containerd_error.clone()).map_or(Ok(()), |error| Err(anyhow::Error::msg(error)))
+    }
+
     /// Reads and validates the file of `--registries`, and returns warnings about it.
     pub fn set_file(&mut self, path: &Path) -> Result<Vec<String>> {
         let contents = fs::read(path).with_context(|| format!("read {}", path.display()))?;

@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::{keys::ENCRYPTION, registries};
 use crate::{
-    local::{addons, egress, forwarder::load_balancer::Range, paths::Paths},
+    local::{addons, containerd, egress, forwarder::load_balancer::Range, paths::Paths},
     spec::{
-        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, STORE_CLIENT_PORT, STORE_PEER_PORT,
+        API_PORT, CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, Runtime, STORE_CLIENT_PORT,
+        STORE_PEER_PORT,
     },
 };
 
@@ -82,10 +83,12 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         "port": KUBELET_PORT,
         "resolv-conf": etc.join("resolv.conf"),
         "kubelet-config": paths.kubelet_config(&node.name),
-        "registries-file": etc.join(registries::FILE),
-        "image-proxy": egress::image_proxy(),
     });
-    let settings = merged(settings, network(spec));
+    let runtime = match spec.runtime {
+        Runtime::Embedded => json!({ "registries-file": etc.join(registries::FILE), "image-proxy": egress::image_proxy() }),
+        Runtime::Containerd => json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) }),
+    };
+    let settings = merged(merged(settings, runtime), network(spec));
     merged(merged(settings, process_runtime(paths, spec)), identity)
 }
 
@@ -101,10 +104,13 @@ fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
 /// The agent's flags for the parts of the network that the cluster's configuration replaces. The others have no key, so that the
 /// environment can set them.
 fn network(spec: &ClusterSpec) -> Value {
-    let (settings, mut flags) = (&spec.settings, json!({}));
-    if settings.disable_default_cni {
-        flags = json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") });
-    }
+    let settings = &spec.settings;
+    let mut flags = match (spec.runtime, settings.disable_default_cni) {
+        (Runtime::Embedded, true) => json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") }),
+        // containerd's default network only connects a pod to its node.
+        (Runtime::Containerd, false) => json!({ "pod-routes": "always" }),
+        _ => json!({}),
+    };
     for (flag, is_set) in [
         ("disable-network-policy", settings.disable_default_cni),
         ("disable-service-proxy", settings.disable_service_proxy),

@@ -43,7 +43,8 @@ fn observed(state: ContainerState, exit_code: i32) -> Observed {
 
 fn build(pod: &Pod, observed: &Observed, memory: &WorkerState, waiting: &BTreeMap<String, (String, String)>) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
-    Input { pod, observed, memory, waiting, node_ips: &node_ips, now: Timestamp::UNIX_EPOCH }.build()
+    let (node_ips, now) = (&node_ips, Timestamp::UNIX_EPOCH);
+    Input { pod, observed, memory, waiting, node_ips, runtime_name: "kontiki", has_recursive_read_only_mounts: true, now }.build()
 }
 
 #[test]

@@ -159,7 +159,7 @@ impl Embedded {
             capabilities: own_capabilities(),
             seccomp: seccomp::local(&config.seccomp)?,
             shim: &options.shim,
-            thermal_paths: thermal_paths(),
+            thermal_paths: crate::runtime::masked_paths::thermal(),
             devices: seen,
         };
         let mut spec = spec::spec(&image.config, config, &user, &place);
@@ -325,16 +325,6 @@ impl Embedded {
         })
         .await
     }
-}
-
-/// Folders of the node in which processors tell of their heat.
-fn thermal_paths() -> &'static [String] {
-    static FOLDERS: std::sync::OnceLock<Vec<String>> = std::sync::OnceLock::new();
-    FOLDERS.get_or_init(|| {
-        let processors = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
-        let folders = processors.map(|processor| processor.path().join("thermal_throttle"));
-        folders.filter(|folder| folder.is_dir()).map(|folder| folder.display().to_string()).collect()
-    })
 }
 
 /// Capabilities that this process may hand on: on a node that is itself a container, not all that there are.

@@ -25,7 +25,7 @@ mod spec;
 mod state;
 mod stats;
 mod status;
-mod users;
+pub(super) mod users;
 mod volumes;
 
 use std::{
@@ -46,11 +46,11 @@ use tokio::sync::{broadcast, watch};
 use self::state::State;
 use super::{
     CgroupManager, Container, ContainerConfig, ContainerDetails, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    ImageService, NodeStats, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
-    SandboxStats,
+    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RuntimeError, RuntimeService, RuntimeStatus,
+    Sandbox, SandboxConfig, SandboxStats,
 };
 use crate::{
-    cgroups::{Hierarchies, table},
+    cgroups::{CgroupDriver, Hierarchies},
     images::{Found, ImageRecord, ImageStore, Puller},
     network::{
         addresses::{Addresses, PodRange},
@@ -169,6 +169,7 @@ fn image(record: &ImageRecord) -> Image {
         repo_digests: record.digests.clone(),
         size: record.size,
         user: record.config.user.clone(),
+        pinned: false,
     }
 }
 
@@ -206,7 +207,12 @@ impl RuntimeService for Embedded {
         self.shared.state.sandbox(sandbox_id).is_some_and(|record| record.runs_processes)
     }
 
-    async fn create_container(&self, sandbox_id: &str, config: ContainerConfig) -> Result<String, RuntimeError> {
+    async fn create_container(
+        &self,
+        sandbox_id: &str,
+        config: ContainerConfig,
+        _: SandboxConfig,
+    ) -> Result<String, RuntimeError> {
         self.make_container(sandbox_id, config).await
     }
 
@@ -240,12 +246,12 @@ impl RuntimeService for Embedded {
         self.open_session(id, request).await
     }
 
-    async fn attach(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
+    async fn attach(&self, id: &str, stdin: bool, _tty: bool) -> Result<ExecSession, RuntimeError> {
         self.open_attached(id, stdin).await
     }
 
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<tokio::net::TcpStream, RuntimeError> {
-        self.connect_inside(sandbox_id, port).await
+    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError> {
+        Ok(Box::new(self.connect_inside(sandbox_id, port).await?))
     }
 
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
@@ -280,17 +286,21 @@ impl ImageService for Embedded {
         blocking("remove image", move || Ok(images.remove(&name)?)).await
     }
 
-    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<(), RuntimeError> {
+    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<ImageVolume, RuntimeError> {
         let record = self.shared.options.images.find(image);
         let record = record.ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))?;
         let layers: Vec<PathBuf> = record.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect();
         let at = at.to_owned();
-        blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await
+        blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await.map(|()| ImageVolume::MountedOnNode)
     }
 }
 
 #[async_trait]
 impl CgroupManager for Embedded {
+    fn driver(&self) -> CgroupDriver {
+        CgroupDriver::Cgroupfs
+    }
+
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         self.remove_ended_groups(&record.pod_uid).await?;
@@ -299,18 +309,8 @@ impl CgroupManager for Embedded {
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
         let (runtime, group) = (self.clone(), group.to_owned());
-        blocking("set pod cgroup limits", move || {
-            let hierarchies = &runtime.shared.options.hierarchies;
-            // The first version refuses a limit below what is in use; the second kills pods until the rest is within it.
-            let in_use = i64::try_from(hierarchies.usage(&group).memory_working_set).unwrap_or(i64::MAX);
-            let memory_limit = resources.memory_limit.filter(|limit| *limit >= in_use);
-            let is_whole = memory_limit == resources.memory_limit;
-            let resources = Resources { memory_limit, ..resources };
-            hierarchies.create(&group, &table::limits(hierarchies.version(), &resources))?;
-            anyhow::ensure!(is_whole, "{in_use} bytes of memory are in use");
-            Ok(())
-        })
-        .await
+        let limit = move || runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &group, resources);
+        blocking("set pod cgroup limits", limit).await
     }
 
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {

@@ -13,7 +13,10 @@ use super::{
 };
 use crate::{
     images::ImageConfig,
-    runtime::{ContainerConfig, ContainerUser, Mount, Propagation},
+    runtime::{
+        ContainerConfig, ContainerUser, Mount, Propagation,
+        masked_paths::{MASKED, READ_ONLY},
+    },
 };
 
 /// Where the parts of a container lie.
@@ -58,21 +61,6 @@ pub enum PidNamespace {
     Node,
 }
 
-const MASKED: [&str; 12] = [
-    "/proc/asound",
-    "/proc/acpi",
-    "/proc/interrupts",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/sys/firmware",
-    "/sys/devices/virtual/powercap",
-];
-const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The command of a container: the kubelet's words win over the image's, and a command without arguments does

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{Embedded, blocking};
 use crate::{
-    cgroups::available_memory,
+    cgroups::CgroupDriver,
     dir_size,
     disk::file_system,
     network::traffic,
@@ -45,17 +45,9 @@ impl Embedded {
         let runtime = self.clone();
         blocking("read stats", move || {
             let options = &runtime.shared.options;
-            let images = options.images.list();
-            let system = options.hierarchies.own().map(|own| (own.usage(""), own.made_at("")));
-            Ok(NodeStats {
-                pods: options.hierarchies.usage("kubepods"),
-                pods_since: options.hierarchies.made_at("kubepods"),
-                system,
-                node: options.hierarchies.usage(""),
-                file_system: file_system(&options.data),
-                memory_available: available_memory(&options.hierarchies),
-                image_bytes: images.iter().map(|image| image.size).sum(),
-            })
+            let image_bytes = options.images.list().iter().map(|image| image.size).sum();
+            let cgroups = CgroupDriver::Cgroupfs.node_stats(&options.hierarchies);
+            Ok(NodeStats { file_system: file_system(&options.data), image_bytes, ..cgroups })
         })
         .await
     }

@@ -165,6 +165,8 @@ pub fn configuration(options: &Options) -> Value {
         "shutdownGracePeriodByPodPriority": shutdown.collect::<Vec<_>>(),
     });
     let images_and_eviction = json!({
+        "cgroupDriver": options.cgroups.driver().name(),
+        "containerRuntimeEndpoint": configuration.runtime_endpoint.as_ref().map(ToString::to_string).unwrap_or_default(),
         "evictionHard": hard,
         "evictionSoft": thresholds(&soft),
         "evictionSoftGracePeriod": patience,

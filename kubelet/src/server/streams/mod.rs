@@ -6,7 +6,7 @@
 mod command;
 mod port_channels;
 pub mod port_forward;
-mod spdy;
+pub mod spdy;
 mod websocket;
 
 use std::time::Duration;

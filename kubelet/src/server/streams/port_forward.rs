@@ -3,7 +3,7 @@
 //! kubectl 1.31 and later tunnel SPDY in WebSocket messages; earlier versions upgrade the connection to SPDY. Other clients use
 //! plain WebSocket and list the ports in the request ([`port_channels`]).
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, Request, Response, StatusCode, header};
@@ -11,13 +11,12 @@ use hyper::body::Incoming as RequestBody;
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
     sync::{mpsc, oneshot},
 };
 
 use super::{PIECE_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
 use crate::{
-    runtime::RuntimeService,
+    runtime::{PortStream, RuntimeService},
     server::{Body, Query, text},
 };
 
@@ -161,15 +160,14 @@ impl Target {
         let refused = |reason: String| format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid);
         let number: u16 = port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
         let connection = self.runtime.connect(&self.sandbox, number).await.map_err(|error| refused(error.to_string()))?;
-        copy(connection, contents, output).await;
-        Ok(())
+        copy(connection, contents, output).await.map_err(refused)
     }
 }
 
 /// Copies both ways until the pod has said everything. A client that ends its side still gets the answer, if it does not take for
 /// ever; one that keeps its side open, as kubectl does, waits for the end of both streams.
-async fn copy(connection: TcpStream, mut contents: mpsc::Receiver<Bytes>, output: Output) {
-    let (mut from, mut to) = connection.into_split();
+async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
+    let (mut from, mut to) = tokio::io::split(connection);
     let inward = async {
         while let Some(piece) = contents.recv().await {
             if to.write_all(&piece).await.is_err() {
@@ -186,20 +184,21 @@ async fn copy(connection: TcpStream, mut contents: mpsc::Receiver<Bytes>, output
             buffer.reserve(PIECE_BYTES);
             match from.read_buf(&mut buffer).await {
                 Ok(1..) if output.send(buffer.split().freeze()).await => {}
-                _ => break,
+                Err(error) if error.kind() == io::ErrorKind::Other => break Err(error.to_string()),
+                _ => break Ok(()),
             }
         }
     };
     tokio::select! {
-        () = inward => {}
-        () = outward => {}
+        () = inward => Ok(()),
+        result = outward => result,
     }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::server::query;

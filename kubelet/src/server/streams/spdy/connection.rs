@@ -104,7 +104,7 @@ where
     streams
 }
 
-async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
+pub(super) async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
     let mut buffer = BytesMut::new();
     while let Some(frame) = frames.recv().await {
         frame::encode(&frame, &mut buffer);

@@ -1,0 +1,183 @@
+//! Implements [`CgroupManager`] for a CRI runtime, which creates its containers' cgroups inside the kubelet's pod cgroups.
+//!
+//! Stats are read from the cgroups. Only a container's writable layer, and the usage of a container that has no cgroup on the
+//! node (as in a virtual machine), come from the runtime.
+
+use std::{fs, path::PathBuf};
+
+use anyhow::Context;
+use async_trait::async_trait;
+
+use super::{Cri, api, config::CgroupFeatures, failed};
+use crate::{
+    cgroups::{CgroupDriver, Hierarchies, table::Version},
+    disk::file_system,
+    network::{pod::INTERFACE, traffic},
+    pods::config::GROUPS,
+    runtime::{
+        CgroupManager, ContainerDetails, ContainerStats, NodeStats, Resources, RuntimeError, SandboxConfig, SandboxStats, Usage,
+    },
+};
+
+/// Locates the cgroups of pods and containers. Its methods block.
+pub(super) struct Cgroups<'a> {
+    hierarchies: &'a Hierarchies,
+    driver: CgroupDriver,
+}
+
+impl Cgroups<'_> {
+    fn directory(&self, path: &str) -> Option<PathBuf> {
+        self.hierarchies.folder("memory", path)
+    }
+
+    /// The name of a pod's cgroup, whichever QoS class the pod has.
+    fn pod(&self, uid: &str) -> Option<String> {
+        let exists = |name: &String| self.directory(&self.driver.path(name)).is_some_and(|directory| directory.is_dir());
+        GROUPS.iter().map(|parent| format!("{parent}/pod{uid}")).find(exists)
+    }
+
+    /// The path of a container's or sandbox's cgroup: `ID`, `cri-containerd-ID.scope` or `crio-ID`, but not CRI-O's monitor.
+    fn container(&self, uid: &str, id: &str) -> Option<String> {
+        let pod = self.driver.path(&self.pod(uid)?);
+        let mut names =
+            fs::read_dir(self.directory(&pod)?).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        names.find(|name| name.contains(id) && !name.contains("conmon")).map(|name| format!("{pod}/{name}"))
+    }
+
+    /// A process of a container or sandbox.
+    pub fn process(&self, uid: &str, id: &str) -> Option<u32> {
+        let directory = self.directory(&self.container(uid, id)?)?;
+        // With systemd, crun moves the processes into a child cgroup.
+        let files = ["cgroup.procs", "container/cgroup.procs"].map(|file| directory.join(file));
+        files.iter().find_map(|file| fs::read_to_string(file).ok()?.lines().next()?.parse().ok())
+    }
+}
+
+impl Cri {
+    /// Runs blocking work on the cgroups. Before the first contact with the runtime, its driver is assumed.
+    pub(super) async fn with_cgroups<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        work: impl FnOnce(Cgroups<'_>) -> anyhow::Result<T> + Send + 'static,
+    ) -> Result<T, RuntimeError> {
+        let (cri, driver) = (self.clone(), self.driver());
+        let done = tokio::task::spawn_blocking(move || work(Cgroups { hierarchies: &cri.shared.options.hierarchies, driver }));
+        done.await.map_err(|error| failed(operation, error))?.map_err(|error| failed(operation, error))
+    }
+
+    /// The pod's cgroup as CRI names it.
+    pub(super) fn cgroup_parent(&self, config: &SandboxConfig) -> Result<PathBuf, RuntimeError> {
+        Ok(self.shared.options.hierarchies.absolute(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
+    }
+
+    pub(super) fn cgroup_features(&self) -> Result<CgroupFeatures, RuntimeError> {
+        let hierarchies = &self.shared.options.hierarchies;
+        let is_v2 = hierarchies.version() == Version::V2;
+        let pods = hierarchies.folder("memory", &self.info()?.cgroup_driver.path(GROUPS[0]));
+        let swap_limit = if is_v2 { "memory.swap.max" } else { "memory.memsw.limit_in_bytes" };
+        Ok(CgroupFeatures { is_v2, has_swap: pods.is_some_and(|pods| pods.join(swap_limit).exists()) })
+    }
+
+    pub(super) async fn create_pod_cgroup(&self, config: &SandboxConfig) -> Result<(), RuntimeError> {
+        let (name, resources) = (config.cgroup_parent.clone(), config.resources.clone());
+        self.with_cgroups("create the pod's cgroup", move |Cgroups { hierarchies, driver }| {
+            driver.create(hierarchies, &name, &resources)?;
+            Ok(hierarchies.limit_pages(&driver.path(&name), &resources.pages)?)
+        })
+        .await
+    }
+
+    /// Removes the cgroup of a pod that has no sandbox.
+    pub(super) async fn remove_unused_pod_cgroup(&self, uid: &str) -> Result<(), RuntimeError> {
+        if !self.refresh(uid).await?.sandboxes.is_empty() {
+            return Ok(());
+        }
+        let uid = uid.to_owned();
+        self.with_cgroups("remove the pod's cgroup", move |cgroups| {
+            cgroups.pod(&uid).map_or(Ok(()), |name| cgroups.driver.remove(cgroups.hierarchies, &name))
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl CgroupManager for Cri {
+    fn driver(&self) -> CgroupDriver {
+        self.info().map(|info| info.cgroup_driver).ok().or(self.shared.options.cgroup_driver).unwrap_or_default()
+    }
+
+    async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
+        let uid = self.shared.pods.sandbox(id)?.sandbox.pod_uid;
+        self.with_cgroups("update resources", move |cgroups| {
+            cgroups.driver.update(cgroups.hierarchies, &cgroups.pod(&uid).context("the pod has no cgroup")?, &resources)
+        })
+        .await
+    }
+
+    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
+        // The cgroup's path depends on the runtime's driver. The sender lives as long as `self`.
+        let _ = self.shared.info.subscribe().wait_for(Option::is_some).await.is_ok();
+        let group = group.to_owned();
+        let limit = move |cgroups: Cgroups<'_>| cgroups.driver.limit_parent(cgroups.hierarchies, &group, resources);
+        self.with_cgroups("set pod cgroup limits", limit).await
+    }
+
+    async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
+        let cached = self.shared.pods.sandbox(id)?;
+        let pod = self.shared.pods.pod(&cached.sandbox.pod_uid);
+        self.with_cgroups("read stats", move |cgroups| {
+            let uid = &cached.sandbox.pod_uid;
+            let usage = cgroups.hierarchies.usage(&cgroups.driver.path(&cgroups.pod(uid).context("the pod has no cgroup")?));
+            // CRI-O runs no process for most sandboxes.
+            let mut ids = std::iter::once(&cached.sandbox.id).chain(pod.containers.iter().map(|container| &container.id));
+            let pid = if cached.host_network { None } else { ids.find_map(|id| cgroups.process(uid, id)) };
+            let counters = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
+            Ok(SandboxStats { usage, network: counters.and_then(|counters| traffic::carried(&counters).remove(INTERFACE)) })
+        })
+        .await
+    }
+
+    async fn node_stats(&self) -> Result<NodeStats, RuntimeError> {
+        let images = self.shared.image_fs.lock().clone();
+        self.with_cgroups("read stats", move |Cgroups { hierarchies, driver }| {
+            // containerd creates its snapshot directory on first use.
+            let existing = images.mount_point.ancestors().find(|directory| directory.exists()).unwrap_or(&images.mount_point);
+            Ok(NodeStats { file_system: file_system(existing), image_bytes: images.used_bytes, ..driver.node_stats(hierarchies) })
+        })
+        .await
+    }
+
+    async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
+        let (uid, container_id) = (self.shared.pods.pod_of_container(id)?, id.to_owned());
+        let request = api::ContainerStatsRequest { container_id: id.to_owned() };
+        let response = self.call("read stats", self.runtime_client().container_stats(request)).await?;
+        let reported = stats_of(response.stats.unwrap_or_default());
+        self.with_cgroups("read stats", move |cgroups| {
+            let usage = cgroups.container(&uid, &container_id).map(|path| cgroups.hierarchies.usage(&path));
+            Ok(ContainerStats { usage: usage.filter(|usage| usage.memory_usage > 0).unwrap_or(reported.usage), ..reported })
+        })
+        .await
+    }
+
+    async fn container_details(&self, id: &str) -> Result<ContainerDetails, RuntimeError> {
+        let (uid, id) = (self.shared.pods.pod_of_container(id)?, id.to_owned());
+        self.with_cgroups("read stats", move |cgroups| {
+            Ok(cgroups.hierarchies.details(&cgroups.container(&uid, &id).context("the container has no cgroup")?))
+        })
+        .await
+    }
+}
+
+fn stats_of(stats: api::ContainerStats) -> ContainerStats {
+    let value = |value: Option<api::UInt64Value>| value.map_or(0, |value| value.value);
+    let (memory, layer) = (stats.memory.unwrap_or_default(), stats.writable_layer.unwrap_or_default());
+    let usage = Usage {
+        cpu_nanoseconds: value(stats.cpu.unwrap_or_default().usage_core_nano_seconds),
+        memory_working_set: value(memory.working_set_bytes),
+        memory_usage: value(memory.usage_bytes),
+        memory_rss: value(memory.rss_bytes),
+        page_faults: (value(memory.page_faults), value(memory.major_page_faults)),
+        ..Usage::default()
+    };
+    ContainerStats { usage, written_bytes: value(layer.used_bytes), written_inodes: value(layer.inodes_used) }
+}

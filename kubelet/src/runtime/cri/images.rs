@@ -1,0 +1,183 @@
+//! Implements [`ImageService`] with CRI's calls.
+
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use kontiki_proto::plugin::{error_message, within};
+use parking_lot::Mutex;
+
+use super::{Cri, REQUEST_TIMEOUT, api};
+use crate::{
+    images::{Found, name},
+    runtime::{Image, ImageService, ImageVolume, RegistryAuth, RuntimeError},
+};
+
+/// Deadline of a pull. Runtimes cancel a pull that makes no progress much sooner.
+const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+
+/// A pull with credentials that is in progress.
+struct PrivatePull {
+    /// The image's name without its tag.
+    repository: String,
+    /// IDs of the images that are not the unrecorded result of this pull.
+    visible: Mutex<BTreeSet<String>>,
+}
+
+/// CRI reveals an image's ID only after the image is on the node. Until the kubelet has recorded who may use the image, it is
+/// hidden, so that a pod without credentials has to pull it itself.
+#[derive(Default)]
+pub(super) struct PrivatePulls(Mutex<Vec<Weak<PrivatePull>>>);
+
+impl PrivatePulls {
+    /// Hides new images of the repository until the result is dropped.
+    fn begin(&self, repository: String, present: BTreeSet<String>) -> Arc<PrivatePull> {
+        let pull = Arc::new(PrivatePull { repository, visible: Mutex::new(present) });
+        let mut pulls = self.0.lock();
+        pulls.retain(|pull| pull.strong_count() > 0);
+        pulls.push(Arc::downgrade(&pull));
+        pull
+    }
+
+    fn active(&self) -> Vec<Arc<PrivatePull>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn reveal(&self, id: &str) {
+        for pull in self.active() {
+            pull.visible.lock().insert(id.to_owned());
+        }
+    }
+
+    fn hides(&self, image: &Image) -> bool {
+        let is_in = |repository: &str| {
+            let mut names = image.repo_tags.iter().chain(&image.repo_digests);
+            names.any(|name| name.strip_prefix(repository).is_some_and(|rest| rest.starts_with([':', '@'])))
+        };
+        self.active().iter().any(|pull| is_in(&pull.repository) && !pull.visible.lock().contains(&image.id))
+    }
+}
+
+/// Completes a name as Kubernetes does. CRI-O would otherwise resolve a short name through its own search registries.
+fn spec(image: &str) -> Option<api::ImageSpec> {
+    let is_id = image.starts_with("sha256:") || (image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let completed = name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
+        Some(digest) => format!("{}@{digest}", name::repository(&reference)),
+        None => name::tagged(&reference).unwrap_or_else(|| name::repository(&reference)),
+    });
+    Some(api::ImageSpec { image: completed.unwrap_or_else(|| image.to_owned()), user_specified_image: image.to_owned() })
+}
+
+impl Cri {
+    fn image_of(&self, image: api::Image) -> Image {
+        let sandbox_image = self.info().ok().and_then(|info| spec(info.sandbox_image.as_deref()?));
+        let names = || image.repo_tags.iter().chain(&image.repo_digests);
+        Image {
+            pinned: image.pinned || sandbox_image.is_some_and(|sandbox| names().any(|name| *name == sandbox.image)),
+            id: image.id,
+            repo_tags: image.repo_tags,
+            repo_digests: image.repo_digests,
+            size: image.size,
+            user: image.uid.map_or(image.username, |uid| uid.value.to_string()),
+        }
+    }
+
+    async fn find_image(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
+        let request = api::ImageStatusRequest { image: spec(image) };
+        let response = self.call("inspect image", self.image_client().image_status(request)).await?;
+        Ok(response.image.map(|image| self.image_of(image)))
+    }
+}
+
+#[async_trait]
+impl ImageService for Cri {
+    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+        let repository = name::repository(&name::parse(image)?);
+        // The semaphore is never closed.
+        let _permit = self.shared.pulls.acquire().await;
+        let _hidden = match auth {
+            Some(_) => {
+                let present = self.list_images().await?.into_iter().map(|image| image.id).collect();
+                Some(self.shared.private_pulls.begin(repository, present))
+            }
+            None => None,
+        };
+        let auth = auth.cloned().map(|RegistryAuth { username, password, identity_token, registry_token }| api::AuthConfig {
+            username,
+            password,
+            identity_token,
+            registry_token,
+        });
+        let response =
+            within(PULL_TIMEOUT, self.image_client().pull_image(api::PullImageRequest { image: spec(image), auth })).await;
+        let reference = response.map_err(|status| RuntimeError::ImagePull(error_message(&status)))?.image_ref;
+        // CRI-O returns a digest reference instead of the ID.
+        let id = self.find_image(&reference).await?.ok_or_else(|| RuntimeError::NotFound(format!("image {reference}")))?.id;
+        if let Err(error) = found(&id) {
+            self.remove_image(&id).await?;
+            return Err(RuntimeError::ImagePull(error.to_string()));
+        }
+        self.shared.private_pulls.reveal(&id);
+        Ok(id)
+    }
+
+    async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
+        Ok(self.find_image(image).await?.filter(|image| !self.shared.private_pulls.hides(image)))
+    }
+
+    async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        // The node's status, which lists the images, must not wait for a runtime that hangs.
+        if self.shared.status.lock().runtime_not_ready.is_some() {
+            return Err(self.not_connected());
+        }
+        let response = self.call("list images", self.image_client().list_images(api::ListImagesRequest {})).await?;
+        let mut images: Vec<Image> = response.images.into_iter().map(|image| self.image_of(image)).collect();
+        images.sort_by(|left, right| left.id.cmp(&right.id));
+        Ok(images)
+    }
+
+    async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
+        let request = api::RemoveImageRequest { image: spec(image) };
+        self.call_if_exists("remove image", REQUEST_TIMEOUT, self.image_client().remove_image(request)).await.map(drop)
+    }
+
+    async fn mount_image(&self, _image: &str, _at: &Path) -> Result<ImageVolume, RuntimeError> {
+        Ok(ImageVolume::MountedByRuntime)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_completed_and_ids_are_not() {
+        let id = format!("sha256:{}", "a".repeat(64));
+        let cases = [
+            ("nginx", "docker.io/library/nginx:latest".to_owned()),
+            (&format!("example.com/app:1@{id}"), format!("example.com/app@{id}")),
+            (&id, id.clone()),
+            (&id[7..], id[7..].to_owned()),
+        ];
+        for (name, expected) in cases {
+            assert_eq!(spec(name).unwrap().image, expected);
+        }
+    }
+
+    #[test]
+    fn a_private_image_is_hidden_until_it_is_recorded() {
+        let image = |id: &str, tag: &str| Image { id: id.into(), repo_tags: vec![tag.into()], ..Image::default() };
+        let pulls = PrivatePulls::default();
+        let pull = pulls.begin("example.com/app".into(), BTreeSet::from(["old".to_owned()]));
+        assert!(pulls.hides(&image("new", "example.com/app:2")));
+        assert!(!pulls.hides(&image("old", "example.com/app:1")) && !pulls.hides(&image("new", "example.com/apple:2")));
+        pulls.reveal("new");
+        assert!(!pulls.hides(&image("new", "example.com/app:2")));
+        drop(pull);
+        assert!(!pulls.hides(&image("newer", "example.com/app:3")));
+    }
+}

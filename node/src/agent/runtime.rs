@@ -1,0 +1,94 @@
+//! Chooses and starts the node's container runtime: the embedded one, or a client of a CRI runtime.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use kontiki_client::events::Recorder;
+use kontiki_kubelet::{
+    cgroups::{CgroupDriver, Hierarchies},
+    configuration::Configuration,
+    network::{addresses::PodRange, host_ports},
+    runtime::{CgroupManager, ImageService, RuntimeService, cri},
+};
+use tokio::sync::watch;
+
+use super::Options;
+
+/// The services of one runtime.
+pub(super) struct Runtime {
+    pub containers: Arc<dyn RuntimeService>,
+    pub images: Arc<dyn ImageService>,
+    pub cgroups: Arc<dyn CgroupManager>,
+}
+
+impl Runtime {
+    fn new(runtime: impl RuntimeService + ImageService + CgroupManager) -> Self {
+        let runtime = Arc::new(runtime);
+        Self { containers: runtime.clone(), images: runtime.clone(), cgroups: runtime }
+    }
+}
+
+/// The file with the endpoint of the CRI runtime that the node has used since its boot.
+#[must_use]
+pub fn endpoint_file(run_dir: &Path) -> PathBuf {
+    run_dir.join("runtime-endpoint")
+}
+
+/// Rejects settings that the chosen runtime would ignore.
+pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<()> {
+    let Some(endpoint) = &configuration.runtime_endpoint else { return Ok(()) };
+    let embedded_only = [
+        ("--registries-file", options.registries_file.is_some(), "configure registries in the runtime"),
+        ("--enable-process-runtime", options.enable_process_runtime, "run plain processes on other nodes"),
+        ("--cni-conf-dir", options.cni.is_some(), "configure CNI in the runtime"),
+        ("--image-proxy", options.image_proxy.is_some(), "set HTTPS_PROXY for the runtime"),
+    ];
+    match embedded_only.iter().find(|(_, is_set, _)| *is_set) {
+        Some((flag, _, advice)) => bail!("{flag} applies only to the embedded runtime, and this node uses {endpoint}: {advice}"),
+        None => Ok(()),
+    }
+}
+
+/// Fails if pods of the other kind of runtime may be running: the kubelet would start them a second time.
+pub(super) async fn start(
+    options: &Options,
+    configuration: &Configuration,
+    hierarchies: Hierarchies,
+    pod_ranges: watch::Receiver<Vec<PodRange>>,
+    recorder: Recorder,
+) -> Result<Runtime> {
+    let (file, sandboxes) = (endpoint_file(&options.run_dir), options.run_dir.join("sandboxes"));
+    let Some(endpoint) = configuration.runtime_endpoint.clone() else {
+        if let Ok(previous) = fs::read_to_string(&file) {
+            bail!("pods may still run on {previous}: reboot, or remove them and delete {}", file.display());
+        }
+        if configuration.cgroup_driver == Some(CgroupDriver::Systemd) {
+            tracing::warn!("cgroupDriver: systemd applies only to a CRI runtime; the embedded runtime uses cgroupfs");
+        }
+        let embedded = super::start_embedded_runtime(options, hierarchies, pod_ranges, recorder, configuration.pulls_max);
+        return embedded.await.map(Runtime::new);
+    };
+    // `kontiki uninstall` recognizes a node by this directory.
+    fs::create_dir_all(&sandboxes).with_context(|| format!("create {}", sandboxes.display()))?;
+    let count = fs::read_dir(&sandboxes).with_context(|| format!("read {}", sandboxes.display()))?.count();
+    ensure!(count == 0, "the embedded runtime still has {count} pods: reboot or run `kontiki uninstall` before using {endpoint}");
+    fs::write(&file, endpoint.to_string()).with_context(|| format!("write {}", file.display()))?;
+    let load_balancers = options.loopback_load_balancers;
+    if let Err(error) = tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await? {
+        tracing::warn!(error = format!("{error:#}"), "cannot close the node's loopback addresses to pods with a hostPort");
+    }
+    let options = cri::Options {
+        endpoint,
+        hierarchies,
+        cgroup_driver: configuration.cgroup_driver,
+        data: options.data_dir.clone(),
+        pod_ranges,
+        load_balancers,
+        pulls_max: configuration.pulls_max,
+    };
+    Ok(Runtime::new(cri::Cri::start(options).await))
+}
