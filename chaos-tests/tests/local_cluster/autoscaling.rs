@@ -91,7 +91,6 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
         let patch = json!({ "spec": { "behavior": { "scaleDown": { "stabilizationWindowSeconds": window } } } }).to_string();
         let desired =
             kubectl.run(&["patch", "hpa", "web", "--type=merge", "-p", &patch, "-o", "jsonpath={.status.desiredReplicas}"])?;
-        std::thread::sleep(std::time::Duration::from_millis(500));
         Ok((desired == "2").then_some(()))
     })?;
     has_size(2)?;
