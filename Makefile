@@ -76,7 +76,7 @@ end-to-end: build
 test-containerd: setup-test build
 	@tools="$$(tools/container-tools.sh)" && export PATH="$$tools/usr/bin:$$PATH" CNI_PATH="$$tools/usr/lib/cni" KONTIKI_RUNTIME=containerd && \
 	  $(CLUSTERS) $(TESTS) --test long_end_to_end -- --skip c_an_api_server --skip c_b_a_member && \
-	  $(CLUSTERS) $(TESTS) --test long_local_cluster -- cluster_dns:: containerd:: egress::
+	  for module in cluster_dns containerd egress; do $(CLUSTERS) $(TESTS) --test long_local_cluster -- $$module:: || exit; done
 
 # Upgrades from the last release, which the first run builds from git history.
 .PHONY: test-upgrade

@@ -282,10 +282,16 @@ pub fn pods_are_fed_probed_and_restarted(shared: &Shared) -> Result<()> {
             status["state"]["waiting"]["reason"] == "CrashLoopBackOff" && status["lastState"]["terminated"]["exitCode"] == 7;
         Ok((waits && status["restartCount"].as_u64() >= Some(1)).then_some(()))
     })?;
+    // containerd reports only the failure of the default endpoint, which the test's network cannot reach.
+    let cause = if state("fed")?["containerID"].as_str().is_some_and(|id| id.starts_with("containerd://")) {
+        r#"failed to resolve reference "docker.io/library/nothing:1""#
+    } else {
+        "docker.io/library/nothing:1: not found"
+    };
     eventually(DEADLINE, "an image that is not there", || {
         let waiting = state("no-image")?["state"]["waiting"].clone();
         let reason = waiting["reason"].as_str().unwrap_or_default();
-        let told = waiting["message"].as_str().unwrap_or_default().contains("docker.io/library/nothing:1: not found");
+        let told = waiting["message"].as_str().unwrap_or_default().contains(cause);
         Ok((["ErrImagePull", "ImagePullBackOff"].contains(&reason) && told).then_some(()))
     })?;
     eventually(DEADLINE, "a restart after a failed liveness probe", || {
