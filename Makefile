@@ -106,7 +106,7 @@ test-install: setup
 
 bench: build
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && $(WITH_PROFILE) && cargo build --release --locked -p kontiki-load
-	tools/bench.sh $(TARGET)/release/kontiki $(addprefix $(TARGET)/release/,store_load api_load pod_load)
+	tools/bench.sh $(TARGET)/release/kontiki $(TARGET)/release
 
 # A cluster with simulated nodes. NODES=, PODS=, SERVERS=, PEER=kubernetes and ARGS= are described in docs/scaling.md.
 .PHONY: bench-scale
@@ -130,7 +130,7 @@ chaos: build
 lint: setup-test lint-python
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/seaweedfs.sh tools/test-vm.sh tools/vm/*.sh
-	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh examples/autoscaling/*.sh
+	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh tools/bench/bind.sh tools/bench/node.sh tools/bench/peers.sh examples/autoscaling/*.sh
 	shellcheck tools/client-tools.sh tools/container-tools.sh tools/conda-forge.sh tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings

@@ -1,9 +1,20 @@
 #!/usr/bin/env bash
 # Measures against etcd in the same run, and a whole local cluster; prints a table, from which docs/benchmarks.md is kept by hand.
-# usage: tools/bench.sh KONTIKI LOAD API_LOAD POD_LOAD   (release builds; root; kubectl and curl on the PATH)
+# usage: tools/bench.sh KONTIKI DIRECTORY_OF_LOAD_GENERATORS   (release builds; root; kubectl and curl on the PATH)
+#
+# The store's and the API's rows use a stock client (tonic, reqwest); LOAD_CLIENT=minimal selects the generators' own HTTP/2 client.
+# The client shares the CPUs with the server, which caps the ratio of the rates, so the ratio of the servers' CPU time per operation
+# is printed beside it. ONLY= selects a part, which the header of its script in tools/bench/ describes. ROUNDS and DURATION (seconds
+# per round) shorten a run.
 set -euo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
-kontiki=$1 load=$2 api_load=$3 pod_load=$4
+kontiki=$1 load=$2/store_load api_load=$2/api_load pod_load=$2/pod_load bind_load=$2/bind_load service_load=$2/service_load
+export LOAD_CLIENT=${LOAD_CLIENT:-stock}
+case $LOAD_CLIENT in
+  stock) store_client=tonic api_client=reqwest ;;
+  minimal) store_client="minimal client" api_client="minimal client" ;;
+  *) echo "LOAD_CLIENT must be stock or minimal" >&2; exit 1 ;;
+esac
 files=$("$here/tools/test-files.sh")
 work=$(mktemp -d)
 export KONTIKI_STATE=$work/state KUBECONFIG=$work/kubeconfig ETCDCTL_API=3
@@ -17,7 +28,7 @@ trap finish EXIT
 now() { date +%s%3N; }
 say() { echo "$*" >&2; }
 median() { sort -n | awk '{all[NR] = $1} END {print all[int((NR + 1) / 2)]}'; }
-ratio() { awk -v a="$1" -v b="$2" 'BEGIN {printf "%.2f", a / b}'; }
+ratio() { awk -v a="$1" -v b="$2" 'BEGIN {if (b > 0) printf "%.2f", a / b}'; }
 # milliseconds of what Rust prints of a duration
 milliseconds() { awk -v d="$1" 'BEGIN {v = d + 0; if (d ~ /µs$/) v /= 1000; else if (d ~ /ns$/) v /= 1e6; else if (d !~ /ms$/) v *= 1000; printf "%.2f", v}'; }
 
@@ -30,17 +41,23 @@ resident() {
 . "$here/tools/bench/store.sh"
 . "$here/tools/bench/api.sh"
 . "$here/tools/bench/autoscaler.sh"
+. "$here/tools/bench/bind.sh"
 . "$here/tools/bench/grpc.sh"
 . "$here/tools/bench/objects.sh"
-# For trying: ONLY=store, ONLY=keys, ONLY=objects, ONLY=grpc, ONLY=autoscaler or ONLY=api.
+node_bench() { "$here/tools/bench/node.sh" "$kontiki" "$service_load" "$1"; }
 case ${ONLY:-} in
   store) store_bench; store_rows; exit ;;
   keys) keys_bench; keys_rows; exit ;;
   objects) objects_bench; objects_rows; exit ;;
   autoscaler) autoscaler_bench; autoscaler_rows; exit ;;
   grpc) grpc_bench; grpc_rows; exit ;;
+  bind) bind_bench; bind_rows; exit ;;
+  dns | services) node_bench "$ONLY"; exit ;;
   api) ;;
-  *) store_bench; keys_bench; objects_bench; autoscaler_bench; grpc_bench ;;
+  "")
+    store_bench; keys_bench; objects_bench; autoscaler_bench; grpc_bench; bind_bench
+    node_bench dns >"$work/node-rows"; node_bench services >>"$work/node-rows" ;;
+  *) say "ONLY must be store, keys, objects, autoscaler, grpc, bind, dns, services or api"; exit 1 ;;
 esac
 
 say "one server"
@@ -103,7 +120,7 @@ api_rows=$(sed -n 's/^\([a-z-]*\): \(.*\)$/| API: \1, 64 clients, TLS, three ser
 table="# Benchmarks
 
 Written by \`make bench\` on $(nproc) cores with $(awk '/MemTotal/ {printf "%.0f", $2 / 1048576}' /proc/meminfo) GiB, Linux $(uname -r). One run; everything shares the cores.
-Figures of the store are medians of $rounds rounds of 5 s after a second that does not count, the two stores by turns.
+Figures of the store are medians of $rounds rounds of $store_seconds s after a second that does not count, the two stores by turns.
 A failover is the longest time without an answer to eight writers when the leader is killed with -9, over $kills kills of each store.
 
 | what | Kontiki | peer in the same run | ratio | aim |
@@ -112,6 +129,8 @@ $(store_rows)
 $(keys_rows)
 $(objects_rows)
 $(api_rows)
+$(bind_rows)
+$(cat "$work/node-rows")
 $(grpc_rows)
 $(autoscaler_rows)
 | \`up\`: 3 servers and 2 agents, all nodes Ready | $up ms | | | 5 s |

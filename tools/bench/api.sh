@@ -1,16 +1,22 @@
 # The API against a kube-apiserver over etcd: sourced by tools/bench.sh, whose helpers it uses, after tools/bench/store.sh.
-# KUBE_APISERVER is the peer's binary, else the one on the PATH. Without one the rows have our figures alone.
+# KUBE_APISERVER is the peer's binary, else the one on the PATH, else conda-forge's (x86-64 only).
+# Without one the rows have our figures alone. The peer's CPU time is that of kube-apiserver and etcd together; Kontiki's includes its
+# store, scheduler and controllers. It is sampled around the timed requests only.
 # WORKS names what is measured, as load/src/bin/api_load/main.rs does; CROWDED what is measured then, in a server that has
 # what a large cluster gathers (load/src/bin/api_load/crowd.rs), and begins with a work that gathers it.
-kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || true)}
-kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
 api_works=${WORKS-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
 crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
+
+find_kube_apiserver() {
+  kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || [ "$(uname -m)" != x86_64 ] || "$here/tools/bench/peers.sh" kube-apiserver)}
+  kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
+}
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
 api_peer_up() {
   local pki=$work/state/bench/pki serving=$work/state/bench/nodes/server-1/server/pki/apiserver.pem began
   members=1
+  rm -rf "$work/etcd0-of-1"
   start etcd 0; ready etcd
   began=$(now)
   "$kube_apiserver" --etcd-servers="$(ends etcd)" --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port=$api_port \
@@ -25,13 +31,19 @@ api_peer_up() {
   done
 }
 
-# api_measure SYSTEM KUBECONFIG WORK STATE: a line "rate p50 p99" into a file
-api_measure() {
-  local said rate p50 p99
-  said=$("$api_load" "$2" 64 3 "$3" 2>"$work/load.log") || { say "$1, $3: $said $(cat "$work/load.log")"; exit 1; }
-  read -r rate p50 p99 < <(sed -n "s|^$3: \([0-9]*\)/s, p50 \([^,]*\), p99 \([^,]*\),.*|\1 \2 \3|p" <<<"$said")
-  echo "$rate $(milliseconds "$p50") $(milliseconds "$p99")" >>"$work/$1-$4-$3"
+# record SYSTEM FILE WORK COMMAND...: runs a load generator, and appends "rate p50 p99 CPU" to FILE, in ms and µs
+record() {
+  local output rate p50 p99 cpu servers=${pids[*]}
+  [ "$1" = kube ] || servers=$(pgrep -f "kontiki server --config $work/")
+  output=$(SERVER_PIDS=$servers "${@:4}" 2>"$work/load.log") || { say "$1, $3: $output $(cat "$work/load.log")"; exit 1; }
+  read -r rate p50 p99 < <(sed -n "s|^$3: \([0-9]*\)/s, p50 \([^,]*\), p99 \([^,]*\),.*|\1 \2 \3|p" <<<"$output")
+  read -r cpu < <(sed -n "s|^$3 server CPU: \([0-9.]*\) .*|\1|p" <<<"$output")
+  echo "$rate $(milliseconds "$p50") $(milliseconds "$p99") $cpu" >>"$work/$2"
 }
+api_figure() { echo "$(figure "$1" "$2"), $(of "$1" "$2" 4) µs of CPU each"; }
+
+# api_measure SYSTEM KUBECONFIG WORK STATE
+api_measure() { record "$1" "$1-$4-$3" "$3" "$api_load" "$2" 64 "${DURATION:-3}" "$3"; }
 
 # api_rounds STATE WORK...: ours and the peer by turns
 api_rounds() {
@@ -49,6 +61,7 @@ api_peer_resident() { echo $(($(resident_of "${pids[apiserver]}") + $(resident_o
 
 # One server of ours, which runs, and the peer by turns.
 api_bench() {
+  find_kube_apiserver
   own_server_mb=$(resident server)
   if [ -n "$kube_apiserver" ]; then
     api_peer_up
@@ -65,10 +78,10 @@ api_rows_of() {
   local name peer="" ratio=""
   for name in "${@:2}"; do
     if [ -n "$kube_apiserver" ]; then
-      peer="kube-apiserver $kube_version over etcd $etcd_version: $(figure kube "$1-$name")"
-      ratio=$(ratio "$(of own "$1-$name" 1)" "$(of kube "$1-$name" 1)")
+      peer="kube-apiserver $kube_version over etcd $etcd_version: $(api_figure kube "$1-$name")"
+      ratio=$(ratios kube "$1-$name" 4)
     fi
-    echo "| API: $name, 64 clients, TLS, one server, $1 | $(figure own "$1-$name") | $peer | $ratio | $([[ $name = *watch ]] && echo 5 || echo 10) |"
+    echo "| API: $name, 64 clients, TLS, one server, $1; $api_client | $(api_figure own "$1-$name") | $peer | $ratio | 10 |"
   done
 }
 

@@ -55,8 +55,8 @@ grpc_bench() {
   for name in $grpc_works; do
     say "gRPC and REST: $name"
     for round in $(seq "$rounds"); do
-      api_measure own "$KUBECONFIG" "$name" protocol
-      api_measure own "$KUBECONFIG" "grpc-$name" protocol
+      LOAD_CLIENT=minimal api_measure own "$KUBECONFIG" "$name" protocol
+      LOAD_CLIENT=minimal api_measure own "$KUBECONFIG" "grpc-$name" protocol
     done
   done
   "$kontiki" down --name bench >/dev/null
@@ -72,7 +72,7 @@ command_row() {
 grpc_rows() {
   local name peer
   for name in $grpc_works; do
-    echo "| gRPC: $name, 64 clients, TLS, one server | $(figure own "protocol-grpc-$name") | Kontiki's REST: $(figure own "protocol-$name") |" \
+    echo "| gRPC: $name, 64 clients, TLS, one server, minimal client | $(figure own "protocol-grpc-$name") | Kontiki's REST: $(figure own "protocol-$name") |" \
       "$(ratio "$(of own "protocol-grpc-$name" 1)" "$(of own "protocol-$name" 1)") | 1 |"
   done
   peer="kubectl $("$kubectl_program" version --client -o yaml | awk '/gitVersion/ {print $2}')"

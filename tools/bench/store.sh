@@ -1,9 +1,11 @@
 # The store against etcd: sourced by tools/bench.sh, whose helpers it uses. `store_bench` and `keys_bench` measure, `store_rows` and `keys_rows` print the table's rows.
 # ETCD is the peer's binary, else the one on the PATH, else the one that tests use. MILLION=1 fills the stores with a million keys.
+# STORE_WORKS replaces the store's part with some workloads on three members, as WORK-CLIENTS: "put-256 read-256".
+# CPU time is that of all members over a whole round, including its setup and final check, divided by all its operations.
 # ROUNDS, KILLS, KEYS, OWN_PORTS and ETCD_PORTS are for trying this out.
 etcd=${ETCD:-$(command -v etcd || echo "$files/tools/usr/bin/etcd")}
 etcdctl=${ETCDCTL:-$(command -v etcdctl || echo "$files/tools/usr/bin/etcdctl")}
-rounds=${ROUNDS:-3} kills=${KILLS:-7} keys=${KEYS:-100000}
+rounds=${ROUNDS:-3} kills=${KILLS:-7} keys=${KEYS:-100000} store_seconds=${DURATION:-5}
 [ "${MILLION:-}" != 1 ] || keys=1000000
 fill_bytes=1024 watchers=1000 members=3
 pids=()
@@ -42,22 +44,26 @@ leader() {
 }
 # Processor time of a system's members so far, in microseconds.
 busy() { local n sum=0; for n in $(seq 0 $((members - 1))); do sum=$((sum + $(awk -v hertz="$(getconf CLK_TCK)" '{print int(($14 + $15) * 1e6 / hertz)}' "/proc/${pids[$1$n]}/stat"))); done; echo $sum; }
-# by_turns WORK CLIENTS [BYTES]: rounds of 5 s, the systems by turns, into files; the last column is the members' processor time for one
+# by_turns WORK CLIENTS [BYTES]: rounds of $store_seconds s, the systems by turns, into files; the last column is the members' processor time for one
 by_turns() {
   local round system before found file=$members-$1-$2
   say "$members members: $1 with $2 clients"
   for round in $(seq "$rounds"); do
     for system in etcd own; do
       before=$(busy $system)
-      found=$(figures "$(ends $system)" "$2" 5 "${3:-256}" "$1")
-      echo "$found $((($(busy $system) - before) / ${found##* }))" >>"$work/$system-$file"
+      found=$(figures "$(ends $system)" "$2" "$store_seconds" "${3:-256}" "$1")
+      echo "$found $(ratio $(($(busy $system) - before)) "${found##* }")" >>"$work/$system-$file"
     done
   done
 }
 of() { cut -d' ' -f"$3" <"$work/$1-$2" | median; }
 figure() { echo "$(of "$1" "$2" 1)/s, p50 $(of "$1" "$2" 2) ms, p99 $(of "$1" "$2" 3) ms"; }
+# ratios PEER FILE COLUMN: Kontiki's rate over the peer's, and the peer's CPU time per operation (in COLUMN) over Kontiki's
+ratios() { echo "$(ratio "$(of own "$2" 1)" "$(of "$1" "$2" 1)"), by CPU $(ratio "$(of "$1" "$2" "$3")" "$(of own "$2" "$3")")"; }
 row() { # FILE AIM WHAT
-  echo "| $3 | $(figure own "$1"), $(of own "$1" 6) µs of the members' processors each | etcd $etcd_version: $(figure etcd "$1"), $(of etcd "$1" 6) µs each | $(ratio "$(of own "$1" 1)" "$(of etcd "$1" 1)") | $2 |"
+  local client=$store_client
+  [[ ! $1 =~ fanout|burst ]] || client="watchers with the minimal client"
+  echo "| $3; $client | $(figure own "$1"), $(of own "$1" 6) µs of CPU each | etcd $etcd_version: $(figure etcd "$1"), $(of etcd "$1" 6) µs of CPU each | $(ratios etcd "$1" 6) | $2 |"
 }
 resident_of() { awk '/VmRSS/ {print int($2 / 1024)}' "/proc/$1/status"; }
 anonymous_of() { awk '/RssAnon/ {print int($2 / 1024)}' "/proc/$1/status"; }
@@ -154,6 +160,11 @@ store_bench() {
   local n clients work_name system
   for n in 0 1 2; do start etcd $n; start own $n; done
   ready etcd; ready own
+  if [ -n "${STORE_WORKS:-}" ]; then
+    for work_name in $STORE_WORKS; do by_turns "${work_name%-*}" "${work_name##*-}"; done
+    stop_all
+    return
+  fi
   sleep 5
   idle_etcd=$(resident_of "${pids[etcd0]}") idle_own=$(resident_of "${pids[own0]}")
   for clients in 256 64 1; do by_turns put $clients; done
@@ -183,6 +194,11 @@ keys_bench() {
 }
 
 store_rows() {
+  local name
+  if [ -n "${STORE_WORKS:-}" ]; then
+    for name in $STORE_WORKS; do row "3-$name" "" "${name%-*}, 3 members, ${name##*-} clients"; done
+    return
+  fi
   row 3-put-256 3 "puts, 3 members, 256 writers, 256 bytes, no TLS"
   row 3-put-64 3 "puts, 3 members, 64 writers"
   row 3-put-1 2 "puts, 3 members, 1 writer"

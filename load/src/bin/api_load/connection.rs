@@ -1,16 +1,19 @@
-//! A client connection to an API server that does the minimum work needed for HTTP/2 over TLS.
+//! A client connection to an API server over HTTP/2 and TLS, with reqwest or with the minimal client.
 
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use http::Uri;
 use kontiki_client::https::HttpsConfig;
-use kontiki_load::http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, Call, Http2, Name};
+use kontiki_load::{
+    http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, Call, Http2, Name},
+    settings::is_stock_client,
+};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::grpc;
+use crate::{grpc, stock::Stock};
 
 /// Bytes of a refusal that are shown.
 const SHOWN_MAX: usize = 500;
@@ -47,18 +50,26 @@ impl Request {
 }
 
 /// A connection to the first of a cluster's servers.
-pub struct Connection(Http2<TlsStream<TcpStream>>);
+pub enum Connection {
+    /// The client of `kontiki_load::http2`.
+    Minimal(Box<Http2<TlsStream<TcpStream>>>),
+    /// reqwest.
+    Stock(Stock),
+}
 
 impl Connection {
     /// Connects, as the user whom the configuration names.
     pub async fn open(config: &HttpsConfig) -> Result<Self> {
         let server: Uri = config.servers.first().context("no server is configured")?.parse()?;
+        if is_stock_client()? {
+            return Ok(Self::Stock(Stock::connect(&server, tls(config)?).await?));
+        }
         let host = server.host().context("the server URL has no host")?.trim_matches(['[', ']']);
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
         let stream = TlsConnector::from(Arc::new(tls(config)?)).connect(ServerName::try_from(host.to_owned())?, stream).await?;
         let authority = server.authority().map(ToString::to_string).unwrap_or_default();
-        Ok(Self(Http2::begin(stream, true, authority).await?))
+        Ok(Self::Minimal(Box::new(Http2::begin(stream, true, authority).await?)))
     }
 
     /// Sends a request and reads its answer to the end; a refusal is an error.
@@ -69,13 +80,17 @@ impl Connection {
     /// Sends a request and shows `look` each piece of its answer, to the end or for as long as it wants more. An empty piece stands
     /// for a head: the answer begins.
     pub async fn read(&mut self, request: &Request, mut look: impl FnMut(&[u8]) -> bool) -> Result<()> {
+        let http2 = match self {
+            Self::Minimal(http2) => http2,
+            Self::Stock(stock) => return stock.read(request, look).await,
+        };
         let Request { method, path, media, body, accept, is_compressed } = request;
         let mut headers = vec![if *media == grpc::MEDIA_TYPE { (Name::Text("te"), "trailers") } else { (ACCEPT, *accept) }];
         headers.extend((!body.is_empty()).then_some((CONTENT_TYPE, *media)));
         headers.extend(is_compressed.then_some((ACCEPT_ENCODING, "gzip")));
-        self.0.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;
+        http2.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;
         let mut has_begun = false;
-        while let Some(piece) = self.0.next().await? {
+        while let Some(piece) = http2.next().await? {
             let is_refused = !has_begun && !piece.is_empty() && !request.is_answered_by(piece);
             ensure!(!is_refused, "{}", String::from_utf8_lossy(&piece[..piece.len().min(SHOWN_MAX)]));
             has_begun |= !piece.is_empty();

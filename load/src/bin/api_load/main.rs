@@ -6,6 +6,9 @@
 //! objects created beforehand; `watch` opens 200 watches and writes 500 objects. Each workload prints one line: the rate per
 //! second, and the median and 99th percentile latency.
 //!
+//! `LOAD_CLIENT=stock` sends the REST requests with reqwest instead of the minimal HTTP/2 client. `SERVER_PIDS` adds a line with
+//! the CPU time of those processes per operation.
+//!
 //! The further prefix `grpc-`, as in `grpc-get` or `grpc-pod-create`, runs `create`, `get` or `watch` over Kontiki's gRPC API.
 //!
 //! `crowd-` followed by `named`, `labelled`, `node`, `page`, `discovery`, `openapi-v3` or `openapi-v2` runs only on request: it
@@ -15,6 +18,7 @@ mod connection;
 mod crowd;
 mod event_ages;
 mod grpc;
+mod stock;
 mod subject;
 mod workloads;
 

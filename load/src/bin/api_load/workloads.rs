@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_client::https::HttpsConfig;
-use kontiki_load::cluster::print;
+use kontiki_load::{cluster::print, settings::ServerCpu};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -152,7 +152,7 @@ impl Run {
         for _ in 0..self.clients {
             connections.push(Connection::open(&self.config).await?);
         }
-        let began = Instant::now();
+        let (cpu, began) = (ServerCpu::sample()?, Instant::now());
         let until = began + self.duration;
         let mut workers = Vec::new();
         for (worker, mut connection) in connections.into_iter().enumerate() {
@@ -172,7 +172,7 @@ impl Run {
             times.extend(worker.await??);
         }
         print(name, &mut times, began.elapsed());
-        Ok(())
+        cpu.print(name, times.len())
     }
 
     async fn watch(&self) -> Result<()> {
@@ -197,14 +197,15 @@ impl Run {
         }
         let all_begun = begun.acquire_many(WATCHERS as u32);
         drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("timed out starting the watches")??);
-        let epoch = Instant::now();
+        let (cpu, epoch) = (ServerCpu::sample()?, Instant::now());
         self.create_in_sequence("watched").await?;
         let mut times = Vec::new();
         for watcher in watchers {
             times.extend(tokio::time::timeout(WATCH_DEADLINE, watcher).await.context("a watcher missed events")???);
         }
         ensure!(times.len() == WATCHERS * OBJECTS, "not every watcher received every object");
-        print(&format!("{}watch", self.prefix()), &mut times, epoch.elapsed());
-        Ok(())
+        let name = format!("{}watch", self.prefix());
+        print(&name, &mut times, epoch.elapsed());
+        cpu.print(&name, times.len())
     }
 }

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tonic::Status;
 
 /// How long one call may take; the server is told so.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_TOLD: &str = "5S";
 /// Bytes before each message: whether it is compressed, and its length.
 pub const HEAD_BYTES: usize = 5;
@@ -21,7 +21,7 @@ pub struct Wire {
     messages: BytesMut,
 }
 
-fn gone(error: impl std::fmt::Display) -> Status {
+pub fn gone(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 

@@ -15,6 +15,8 @@
 //! - `page`: lists those keys in pages of 500, each of which must report the remaining count.
 //! - `wait`: waits at most SECONDS until each client has read from its own endpoint.
 //! - `echo`: puts to `store_load serve-echo ADDRESS`, a no-op server: the upper bound of what a client can measure.
+//!
+//! `LOAD_CLIENT=stock` makes the unary calls with tonic instead of the minimal HTTP/2 client. Watches always use the latter.
 
 mod echo;
 mod fanout;
@@ -51,7 +53,7 @@ async fn main() -> anyhow::Result<()> {
     let bytes: usize = arguments.get(3).map_or(Ok(256), |bytes| bytes.parse()).context("VALUE_BYTES")?;
     let work = arguments.get(4).map(String::as_str);
     let keys: usize = arguments.get(5).map_or(Ok(10_000), |keys| keys.parse()).context("KEYS")?;
-    let target = Arc::new(Target::new(first, bytes));
+    let target = Arc::new(Target::new(first, bytes, kontiki_load::settings::is_stock_client()?));
     let plan = Plan { warm_up: WARM_UP, counted, pause: Duration::ZERO };
     let cold = Plan { warm_up: Duration::ZERO, ..plan };
     match work {

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb as pb;
+use pb::kv_client::KvClient;
 use prost::Message;
 use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
 
-use crate::grpc::Wire;
+use crate::grpc::{TIMEOUT, Wire, gone};
 
 /// Values are pieces of so many random bytes, which no compressor makes smaller.
 const RANDOM_BYTES: usize = 1 << 20;
@@ -16,6 +18,8 @@ const RANDOM_BYTES: usize = 1 << 20;
 pub struct Target {
     /// Keys of this run begin with it, so that runs do not meet.
     pub run: String,
+    /// Whether unary calls use tonic instead of the minimal client.
+    pub is_stock: bool,
     endpoints: Vec<String>,
     random: Bytes,
     value_bytes: usize,
@@ -23,9 +27,10 @@ pub struct Target {
 
 impl Target {
     /// Of endpoints with commas between them.
-    pub fn new(endpoints: &str, value_bytes: usize) -> Self {
+    pub fn new(endpoints: &str, value_bytes: usize, is_stock: bool) -> Self {
         Self {
             run: format!("load/{:08x}", rand::random::<u32>()),
+            is_stock,
             endpoints: endpoints.split(',').map(str::to_owned).collect(),
             random: (0..RANDOM_BYTES + value_bytes).map(|_| rand::random::<u8>()).collect(),
             value_bytes,
@@ -48,11 +53,12 @@ pub struct Link {
     target: Arc<Target>,
     endpoint: usize,
     wire: Option<Wire>,
+    stock: Option<KvClient<Channel>>,
 }
 
 impl Link {
     pub fn new(target: &Arc<Target>, endpoint: usize) -> Self {
-        Self { target: target.clone(), endpoint, wire: None }
+        Self { target: target.clone(), endpoint, wire: None, stock: None }
     }
 
     pub fn next(&mut self) {
@@ -69,6 +75,19 @@ impl Link {
             Some(wire) => Ok(wire),
             None => self.target.connect(self.endpoint).await,
         }
+    }
+
+    /// tonic's generated client, connected on first use.
+    async fn stock(&mut self) -> Result<&mut KvClient<Channel>, Status> {
+        let client = match self.stock.take() {
+            Some(client) => client,
+            None => {
+                let url = self.target.endpoints[self.endpoint % self.target.endpoints.len()].clone();
+                let endpoint = Endpoint::from_shared(url).map_err(gone)?.timeout(TIMEOUT);
+                KvClient::new(endpoint.connect().await.map_err(gone)?).max_decoding_message_size(usize::MAX)
+            }
+        };
+        Ok(self.stock.insert(client))
     }
 
     /// Any call of one message each way.
@@ -88,14 +107,23 @@ impl Link {
     }
 
     pub async fn put(&mut self, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+        if self.target.is_stock {
+            return Ok(self.stock().await?.put(request).await?.into_inner());
+        }
         self.call("/etcdserverpb.KV/Put", request).await
     }
 
     pub async fn range(&mut self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        if self.target.is_stock {
+            return Ok(self.stock().await?.range(request).await?.into_inner());
+        }
         self.call("/etcdserverpb.KV/Range", request).await
     }
 
     pub async fn txn(&mut self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        if self.target.is_stock {
+            return Ok(self.stock().await?.txn(request).await?.into_inner());
+        }
         self.call("/etcdserverpb.KV/Txn", request).await
     }
 }

@@ -58,9 +58,13 @@ impl Act for Reader {
             _ => (key(target, 0), key(target, self.keys)),
         };
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
-        let mut passing = KeyCounter::new();
-        self.link.pass("/etcdserverpb.KV/Range", request, |piece| passing.look(piece)).await?;
-        let found = passing.keys;
+        let found = if target.is_stock {
+            self.link.range(request).await?.kvs.len()
+        } else {
+            let mut passing = KeyCounter::new();
+            self.link.pass("/etcdserverpb.KV/Range", request, |piece| passing.look(piece)).await?;
+            passing.keys
+        };
         if found == self.expected { Ok(()) } else { Err(Status::data_loss(format!("{found} keys of {}", self.expected))) }
     }
 

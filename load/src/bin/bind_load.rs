@@ -1,0 +1,107 @@
+//! Measures scheduling throughput: `bind_load KUBECONFIG NODES PODS`.
+//!
+//! Creates Node objects without kubelets, then pods from 64 concurrent requests. Latency runs from just before a pod's create
+//! request to the watch event that shows it bound; the rate runs from the first request to the last event. Nothing is deleted, so
+//! each run needs a new cluster. `SERVER_PIDS` adds a line with the servers' CPU time per pod.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use http::Method;
+use kontiki_api::resources::{NODES, PODS, SERVICE_ACCOUNTS};
+use kontiki_client::{
+    Client, Patch,
+    watch::{WatchEvent, WatchParams},
+};
+use kontiki_load::{
+    cluster::{configuration, print},
+    settings::ServerCpu,
+};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+const NAMESPACE: &str = "default";
+const CONCURRENCY: usize = 64;
+/// The longest wait for the next pod to be bound.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Lets the scheduler and the controllers process the new nodes before the measurement.
+const SETTLE: Duration = Duration::from_secs(2);
+
+#[derive(Deserialize)]
+struct Pod {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    name: String,
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [kubeconfig, nodes, pods] = arguments.as_slice() else {
+        anyhow::bail!("usage: bind_load KUBECONFIG NODES PODS");
+    };
+    let (nodes, pods): (usize, usize) = (nodes.parse().context("NODES")?, pods.parse().context("PODS")?);
+    let client = Client::https(configuration(kubeconfig)?, "load")?;
+    // A server without controllers creates none.
+    match client.create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}})).await {
+        Err(error) if !error.is_already_exists() => return Err(error).context("create the ServiceAccount"),
+        _ => {}
+    }
+    let created = stream::iter(0..nodes).map(|number| create_node(&client, number));
+    created.buffer_unordered(CONCURRENCY).try_collect::<()>().await.context("create the nodes")?;
+    tokio::time::sleep(SETTLE).await;
+    measure(&client, pods).await
+}
+
+async fn create_node(client: &Client, number: usize) -> Result<()> {
+    let name = format!("node-{number}");
+    client.create::<Value>(NODES, "", &json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}})).await?;
+    let resources = json!({"cpu": "32", "memory": "128Gi", "pods": "110"});
+    let status = json!({"capacity": resources, "allocatable": resources, "conditions": [{"type": "Ready", "status": "True"}]});
+    client.patch::<Value>(NODES, "", &name, Some("status"), Patch::Merge(json!({"status": status}))).await?;
+    Ok(())
+}
+
+async fn measure(client: &Client, pods: usize) -> Result<()> {
+    let params = WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
+    let mut watch = client.watch(PODS, NAMESPACE, &params).await?;
+    let (cpu, began) = (ServerCpu::sample()?, Instant::now());
+    let sent = Mutex::new(vec![began; pods]);
+    let create = async |number: usize| {
+        sent.lock()[number] = Instant::now();
+        let body = pod(number).to_string().into();
+        client.request(Method::POST, PODS.path(NAMESPACE, ""), "application/json", body).await.map(drop).context("create a pod")
+    };
+    let created = stream::iter(0..pods).map(create).buffer_unordered(CONCURRENCY).try_collect::<()>();
+    let bound = async {
+        let mut times = Vec::new();
+        while times.len() < pods {
+            let event = tokio::time::timeout(STALL_TIMEOUT, watch.next()).await;
+            let event = event.with_context(|| format!("scheduling stalled at {} of {pods} pods", times.len()))??;
+            if let WatchEvent::Added(object) = event.context("the server ended the watch")? {
+                let name = serde_json::from_slice::<Pod>(&object)?.metadata.name;
+                let number = name.strip_prefix("pod-").and_then(|number| number.parse::<usize>().ok());
+                let time = number.and_then(|number| sent.lock().get(number).map(Instant::elapsed));
+                times.push(time.with_context(|| format!("the pod {name} is not from this run"))?);
+            }
+        }
+        anyhow::Ok(times)
+    };
+    let ((), mut times) = futures::try_join!(created, bound)?;
+    print("bind", &mut times, began.elapsed());
+    cpu.print("bind", pods)
+}
+
+/// Tolerates every taint, because the nodes send no heartbeats and the peer has no controller to remove the `not-ready` taint.
+fn pod(number: usize) -> Value {
+    let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("pod-{number}")}, "spec": {
+        "tolerations": [{"operator": "Exists"}],
+        "containers": [{"name": "main", "image": "registry.invalid/app:1", "resources": resources}],
+    }})
+}
