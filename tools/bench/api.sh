@@ -10,6 +10,13 @@ crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi
 find_kube_apiserver() {
   kube_apiserver=${KUBE_APISERVER:-$(command -v kube-apiserver || [ "$(uname -m)" != x86_64 ] || "$here/tools/bench/peers.sh" kube-apiserver)}
   kube_version=$([ -z "$kube_apiserver" ] || "$kube_apiserver" --version | sed 's/Kubernetes //')
+  kube_flags=()
+  # Without reliable watch progress notifications (etcd 3.4.31, 3.5.13), kube-apiserver serves consistent lists from etcd instead of
+  # its cache, and rejects watches unless WatchList is off.
+  if [ -n "$kube_apiserver" ] && awk -F. '{exit !($2 == 4 && $3 < 31 || $2 == 5 && $3 < 13)}' <<<"$etcd_version"; then
+    say "warning: etcd $etcd_version slows down kube-apiserver's lists; set ETCD to 3.5.13 or later for a fair comparison"
+    kube_flags=(--feature-gates=WatchList=false)
+  fi
 }
 
 # The peer, with the keys of the local cluster that runs, so that its users are the same.
@@ -23,7 +30,7 @@ api_peer_up() {
     --client-ca-file="$pki/ca.crt" --tls-cert-file="$serving" --tls-private-key-file="$serving" \
     --service-account-issuer=https://kubernetes.default.svc --service-account-key-file="$pki/service-account.pub" \
     --service-account-signing-key-file="$pki/service-account.key" --service-cluster-ip-range=10.96.0.0/16 \
-    --authorization-mode=Node,RBAC --endpoint-reconciler-type=none >"$work/kube-apiserver.log" 2>&1 &
+    --authorization-mode=Node,RBAC --endpoint-reconciler-type=none "${kube_flags[@]}" >"$work/kube-apiserver.log" 2>&1 &
   pids[apiserver]=$!
   sed "s|server: .*|server: https://127.0.0.1:$api_port|" "$KUBECONFIG" >"$work/peer-kubeconfig"
   until kubectl --kubeconfig="$work/peer-kubeconfig" get --raw /readyz >/dev/null 2>&1; do
