@@ -4,8 +4,8 @@
 //!
 //! `change` runs in the node's network namespace. It points `service-0` at a listener of its own, and prints the time until a
 //! connection to the cluster IP first arrives there (`first`). Then it moves the endpoint to a new port COUNT times (`change`).
-//! Latency runs from just before the patch to the first connection that arrives at the new port. `SERVER_PIDS` adds a line with the
-//! proxy's CPU time per change.
+//! Latency runs from just before the patch to the first connection that arrives at the new port. `SERVER_PIDS` adds a line
+//! with the proxy's CPU time per change.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
