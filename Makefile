@@ -127,11 +127,11 @@ bench-chaos: build
 chaos: build
 	@$(CLUSTERS) KONTIKI_CHAOS=1 SEED=$(SEED) SCENARIO=$(SCENARIO) $(TESTS) --test long_chaos -- --nocapture
 
-lint: setup-test lint-python
+lint: setup-test lint-python lint-dashboard
 	cargo fmt --all --check
 	shellcheck --external-sources tools/setup.sh tools/profile/rustc.sh tools/seaweedfs.sh tools/test-vm.sh tools/vm/*.sh
 	shellcheck --external-sources tools/bench/scale.sh tools/bench/kubernetes.sh tools/bench/bind.sh tools/bench/node.sh tools/bench/peers.sh examples/autoscaling/*.sh
-	shellcheck tools/client-tools.sh tools/container-tools.sh tools/conda-forge.sh tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh
+	shellcheck tools/client-tools.sh tools/container-tools.sh tools/conda-forge.sh tools/released-build.sh tools/dist.sh tools/deb/* tools/test-install.sh tools/dashboard.sh
 	@$(WITH_ROCKSDB) && $(WITH_SHIM) && cargo clippy --locked --workspace --all-targets -- -D warnings
 	@$(WITH_ROCKSDB) && cargo clippy --locked --workspace --features kontiki-store/simulation --test long_simulation -- -D warnings
 	cargo deny --locked check bans licenses sources
@@ -141,6 +141,14 @@ lint-python: setup-test
 	tools="$$(tools/client-tools.sh)" && export PYTHONPATH="$$tools" && cd clients/python && python3 hatch_build.py && \
 	  "$$tools/bin/ruff" check --no-cache && "$$tools/bin/ruff" format --no-cache --check && \
 	  python3 -m mypy --cache-dir="$(TARGET)/mypy"
+
+# The dashboard's bundle is committed, so that a build needs no Node.js. `dashboard` rebuilds it; the lint fails if it is stale.
+.PHONY: dashboard lint-dashboard
+dashboard:
+	tools/dashboard.sh build
+
+lint-dashboard: setup-test
+	tools/dashboard.sh lint
 
 # Regenerates docs/configuration.md from the flag definitions.
 docs: setup

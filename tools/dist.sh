@@ -33,6 +33,7 @@ fill_prefix() {
   done
   install -m 644 "$root/README.md" "$1/share/doc/kontiki/"
   install -m 644 "$root/LICENSE" "$1/share/doc/kontiki/copyright"
+  install -m 644 "$root/dashboard/web/dist/licenses.txt" "$1/share/doc/kontiki/dashboard-licenses.txt"
 }
 
 # completion SHELL FILE

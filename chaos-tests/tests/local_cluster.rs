@@ -10,6 +10,8 @@ mod cni;
 mod configuration;
 #[path = "local_cluster/containerd.rs"]
 mod containerd;
+#[path = "local_cluster/dashboard.rs"]
+mod dashboard;
 #[path = "local_cluster/egress.rs"]
 mod egress;
 #[path = "local_cluster/images.rs"]
@@ -39,6 +41,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("cni", cni::TESTS),
     ("configuration", configuration::TESTS),
     ("containerd", containerd::TESTS),
+    ("dashboard", dashboard::TESTS),
     ("egress", egress::TESTS),
     ("images", images::TESTS),
     ("lifecycle", lifecycle::TESTS),

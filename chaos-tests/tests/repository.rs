@@ -22,7 +22,7 @@ fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
         let (path, name) = (entry.path(), entry.file_name());
         let is_left = LEFT_BEHIND.iter().any(|end| name.to_string_lossy().ends_with(end));
         assert!(!is_left, "{} was left behind", path.display());
-        if path.is_dir() && name != "target" && name != ".git" {
+        if path.is_dir() && name != "target" && name != ".git" && name != "node_modules" {
             walk(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
@@ -38,7 +38,7 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// What each crate may use of the others.
-const ARROWS: [(&str, &[&str]); 22] = [
+const ARROWS: [(&str, &[&str]); 23] = [
     ("proto", &[]),
     ("metrics", &[]),
     ("cel", &[]),
@@ -74,7 +74,8 @@ const ARROWS: [(&str, &[&str]); 22] = [
         ],
     ),
     ("ctl", &["proto", "yaml", "api", "client"]),
-    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl"]),
+    ("dashboard", &["yaml", "api", "client", "deploy", "node"]),
+    ("cli", &["metrics", "api", "store", "apiserver", "client", "controllers", "kubelet", "deploy", "node", "ctl", "dashboard"]),
     ("load", &["proto", "api", "client"]),
     ("chaos-tests", &["proto", "judge"]),
 ];

@@ -3,7 +3,7 @@
 use clap::Command;
 
 const CLUSTER: &str =
-    "up down list status cluster-info version api-resources server agent install uninstall node cordon uncordon drain";
+    "up down list status dashboard cluster-info version api-resources server agent install uninstall node cordon uncordon drain";
 const WORKLOADS: &str = "get describe apply create diff delete logs exec port-forward scale rollout wait events top image";
 
 /// Replaces the list of subcommands. Operations are all commands that are in no other group.

@@ -41,6 +41,8 @@ enum Command {
     List,
     /// Show a cluster's health, with a remedy for each problem
     Status(commands::status::Arguments),
+    /// Show a cluster in the browser
+    Dashboard(commands::dashboard::Arguments),
     /// Print the logs of a pod, or of a local cluster's node
     Logs(commands::logs::Arguments),
     /// Run a control-plane node: store, API server, controllers and scheduler
@@ -170,6 +172,7 @@ fn main() -> ExitCode {
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
         Command::Status(arguments) => commands::status::run(&arguments, &given()),
+        Command::Dashboard(arguments) => commands::dashboard::run(arguments).map(|()| ExitCode::SUCCESS),
         Command::Logs(arguments) => commands::logs::run(&arguments, &given()),
         Command::Completion { shell } => {
             kontiki_ctl::completion::script(shell).and_then(output::write).map(|()| ExitCode::SUCCESS)

@@ -5,6 +5,7 @@ pub mod apiserver;
 pub mod chaos;
 pub mod cluster;
 mod controller_flags;
+pub mod dashboard;
 pub mod down;
 pub mod image;
 pub mod install;

@@ -1,0 +1,135 @@
+//! Decides which HTTP requests the dashboard serves: by `Host`, `Origin` and secret.
+//!
+//! The token grants everything. The cookie grants only the static files, so that an address without the token can be bookmarked:
+//! browsers send a cookie to every port of 127.0.0.1, where other users' programs may listen.
+
+use std::time::{Duration, Instant};
+
+use http::{HeaderName, Method, StatusCode, header, request::Parts};
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+
+pub const SOCKET_PATH: &str = "/socket";
+/// How long a browser may take to start.
+const LAUNCH_LIFETIME: Duration = Duration::from_secs(120);
+
+/// The secrets of one run.
+pub struct Access {
+    port: u16,
+    token: String,
+    cookie: String,
+    /// `None` once it has been used.
+    launch_code: Mutex<Option<String>>,
+    launch_expiry: Instant,
+}
+
+/// What a request may have.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Grant {
+    /// A static file, and with the token also the cookie.
+    File { set_cookie: bool },
+    /// The WebSocket.
+    Socket,
+    /// A redirect to the address with the token.
+    Launch,
+}
+
+/// The status and the text of a refusal.
+pub type Refusal = (StatusCode, &'static str);
+
+fn random_secret() -> String {
+    hex::encode(rand::random::<[u8; 24]>())
+}
+
+/// Compares digests, so that the time taken reveals nothing about the secret.
+fn is_secret(given: &str, secret: &str) -> bool {
+    Sha256::digest(given) == Sha256::digest(secret)
+}
+
+/// The value of a header that occurs exactly once.
+fn single(request: &Parts, name: HeaderName) -> Option<&str> {
+    let mut values = request.headers.get_all(name).into_iter();
+    values.next().filter(|_| values.next().is_none())?.to_str().ok()
+}
+
+fn parameter<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
+    request.uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+}
+
+impl Access {
+    pub fn new(port: u16, now: Instant) -> Self {
+        let launch_code = Mutex::new(Some(random_secret()));
+        Self { port, token: random_secret(), cookie: random_secret(), launch_code, launch_expiry: now + LAUNCH_LIFETIME }
+    }
+
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}/?token={}", self.port, self.token)
+    }
+
+    pub fn launch_url(&self) -> String {
+        format!("http://127.0.0.1:{}/?launch={}", self.port, self.launch_code.lock().as_deref().unwrap_or_default())
+    }
+
+    /// The value of `Set-Cookie`.
+    pub fn cookie(&self) -> String {
+        format!("{}{}; Path=/; HttpOnly; SameSite=Strict; Max-Age=31536000", self.cookie_prefix(), self.cookie)
+    }
+
+    fn cookie_prefix(&self) -> String {
+        format!("kontiki-dashboard-{}=", self.port)
+    }
+
+    fn is_own_host(&self, host: &str) -> bool {
+        let (name, port) = host.split_once(':').unwrap_or((host, "80"));
+        matches!(name, "127.0.0.1" | "localhost") && port == self.port.to_string()
+    }
+
+    fn has_cookie(&self, request: &Parts) -> bool {
+        let prefix = self.cookie_prefix();
+        let headers = request.headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+        let mut values = headers.flat_map(|text| text.split(';')).filter_map(|pair| pair.trim().strip_prefix(&prefix));
+        values.any(|value| is_secret(value, &self.cookie))
+    }
+
+    /// Admits or refuses a request. A valid launch code is consumed.
+    pub fn check(&self, request: &Parts, now: Instant) -> Result<Grant, Refusal> {
+        // With another name in `Host`, a foreign page has pointed its own domain at 127.0.0.1.
+        let host = single(request, header::HOST).filter(|host| self.is_own_host(host) && request.uri.authority().is_none());
+        let host = host.ok_or((StatusCode::FORBIDDEN, "The Host header is not the dashboard's address."))?;
+        let is_socket = request.uri.path() == SOCKET_PATH;
+        let has_own_origin = single(request, header::ORIGIN).and_then(|origin| origin.strip_prefix("http://")) == Some(host);
+        if !has_own_origin && (is_socket || request.headers.contains_key(header::ORIGIN)) {
+            return Err((StatusCode::FORBIDDEN, "The Origin header is not the dashboard's address."));
+        }
+        if request.method != Method::GET {
+            return Err((StatusCode::METHOD_NOT_ALLOWED, "Only GET is allowed."));
+        }
+        if parameter(request, "token").is_some_and(|token| is_secret(token, &self.token)) {
+            return Ok(if is_socket { Grant::Socket } else { Grant::File { set_cookie: true } });
+        }
+        let launch = parameter(request, "launch").filter(|_| !is_socket && now < self.launch_expiry);
+        if launch.is_some_and(|given| self.launch_code.lock().take_if(|code| is_secret(given, code)).is_some()) {
+            return Ok(Grant::Launch);
+        }
+        if !is_socket && self.has_cookie(request) {
+            return Ok(Grant::File { set_cookie: false });
+        }
+        Err((StatusCode::UNAUTHORIZED, "The token is missing or wrong. Open the address that `kontiki dashboard` printed."))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_launch_code_works_once_and_expires() {
+        let start = Instant::now();
+        let access = Access::new(80, start);
+        let path = access.launch_url().replace("http://127.0.0.1:80", "");
+        let (request, ()) = http::Request::get(path).header("host", "127.0.0.1").body(()).unwrap().into_parts();
+        assert!(access.check(&request, start + LAUNCH_LIFETIME).is_err());
+        assert_eq!(access.check(&request, start), Ok(Grant::Launch));
+        assert!(access.check(&request, start).is_err());
+    }
+}

@@ -1,0 +1,163 @@
+//! The connection to the cluster of a kubeconfig's context, with that user's credentials.
+
+use std::{ffi::OsString, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, header};
+use http_body_util::BodyExt;
+use kontiki_api::status::Status;
+use kontiki_client::{
+    Client,
+    grpc::Config,
+    https::{HttpsConfig, HttpsTransport},
+    transport::{ResponseBody, Transport},
+};
+use kontiki_node::cluster::{
+    operator,
+    protocol::{self, Member},
+};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use tokio::process::Command;
+
+use crate::{Options, api_path::ApiPath, local::LocalCluster};
+
+/// Deadline of a read that is not a stream.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
+const ERROR_BYTES_MAX: usize = 64 << 10;
+
+pub struct Cluster {
+    /// Name of the context. It stays the same when the kubeconfig's current context changes.
+    pub context: String,
+    pub namespace: String,
+    /// Set if the context is that of a local cluster and this process may control its nodes.
+    pub local: Option<LocalCluster>,
+    /// The connection of `kontiki status`, which can only use a kubeconfig's current context.
+    pub operator: Option<operator::Cluster>,
+    pub client: Client,
+    transport: Arc<Authorized>,
+    /// The kubeconfig's server, unless it is a loopback address, behind which other servers cannot be reached.
+    remote_server: Option<String>,
+    program: PathBuf,
+    kubeconfig: Option<PathBuf>,
+}
+
+/// Adds the bearer token and the impersonation headers to every request.
+struct Authorized {
+    https: HttpsTransport,
+    headers: HeaderMap,
+}
+
+#[async_trait]
+impl Transport for Authorized {
+    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<ResponseBody>, kontiki_client::Error> {
+        request.headers_mut().extend(self.headers.clone());
+        self.https.send(request).await
+    }
+}
+
+fn headers(config: &Config) -> Result<HeaderMap> {
+    let other = &config.impersonation;
+    let mut pairs = vec![("impersonate-user".to_owned(), other.user.clone()), ("impersonate-uid".to_owned(), other.uid.clone())];
+    pairs.extend(other.groups.iter().map(|group| ("impersonate-group".to_owned(), group.clone())));
+    for (key, value) in &other.extra {
+        pairs.push((format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC)), value.clone()));
+    }
+    if !config.token.is_empty() {
+        pairs.push(("authorization".to_owned(), format!("Bearer {}", config.token.trim())));
+    }
+    pairs.push(("user-agent".to_owned(), config.user_agent.clone()));
+    let mut headers = HeaderMap::new();
+    for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
+        let mut value = HeaderValue::try_from(value).with_context(|| format!("the kubeconfig's value for {name}"))?;
+        value.set_sensitive(true);
+        headers.append(HeaderName::try_from(name)?, value);
+    }
+    Ok(headers)
+}
+
+impl Cluster {
+    /// Reads the kubeconfig, and connects to nothing yet.
+    pub fn new(options: &Options) -> Result<Self> {
+        let config = Config::load(options.kubeconfig.as_deref(), options.context.as_deref())?;
+        ensure!(config.tls_server_name.is_empty(), "the dashboard does not support the kubeconfig's tls-server-name");
+        ensure!(!config.ca_pem.is_empty(), "the kubeconfig's cluster has no certificate-authority");
+        let server = config.servers.first().context("the kubeconfig's cluster has no server")?;
+        let https = HttpsTransport::new(HttpsConfig {
+            // Listing the server twice retries a read once, on a new connection.
+            servers: vec![server.clone(); 2],
+            authority_pem: config.ca_pem.clone(),
+            identity: config.identity.clone(),
+            token_file: config.token_file.clone(),
+        })?;
+        let transport = Arc::new(Authorized { https, headers: headers(&config)? });
+        let is_plain = config.impersonation.user.is_empty();
+        let operator = operator::Cluster::open(options.kubeconfig.as_deref()).ok();
+        Ok(Self {
+            local: LocalCluster::of_context(&config.context, server).filter(|_| is_plain),
+            operator: operator.filter(|cluster| cluster.url == *server && is_plain && options.context.is_none()),
+            client: Client::new(transport.clone(), &config.user_agent),
+            transport,
+            remote_server: config.discover_servers.then(|| server.clone()),
+            program: options.program.clone(),
+            kubeconfig: options.kubeconfig.clone(),
+            context: config.context,
+            namespace: config.namespace,
+        })
+    }
+
+    /// Starts a GET and returns its body. An error response becomes a [`Status`].
+    pub async fn open(&self, path: &ApiPath, accept: &str) -> Result<ResponseBody> {
+        let request = Request::get(path.as_str()).header(header::ACCEPT, accept).body(Bytes::new())?;
+        let (head, mut body) = self.transport.send(request).await?.into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let mut text = Vec::new();
+        while text.len() < ERROR_BYTES_MAX {
+            let Some(Ok(frame)) = body.frame().await else { break };
+            text.extend(frame.into_data().unwrap_or_default());
+        }
+        let message = serde_json::from_slice::<Status>(&text).map_or_else(|_| head.status.to_string(), |status| status.message);
+        Err(Status::failure(head.status.as_u16(), "", message).into())
+    }
+
+    /// Reads one JSON response.
+    pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let request = self.client.request(Method::GET, path.to_owned(), "", Bytes::new());
+        Ok(serde_json::from_slice(&tokio::time::timeout(READ_TIMEOUT, request).await.context("no API server responds")??)?)
+    }
+
+    pub async fn members(&self) -> Result<Vec<Member>> {
+        self.read(protocol::MEMBERS).await
+    }
+
+    /// Keeps the other servers as fallbacks for the kubeconfig's, if the user may list them.
+    pub async fn discover_servers(&self) {
+        let Some(configured) = &self.remote_server else { return };
+        loop {
+            if let Ok(members) = self.members().await {
+                let voters = members.into_iter().filter(|member| !member.is_learner).map(|member| member.url);
+                let servers: Vec<String> = [configured.clone()].into_iter().chain(voters).collect();
+                // An invalid address leaves the list as it is.
+                drop(self.transport.https.set_servers(&servers));
+            }
+            tokio::time::sleep(DISCOVERY_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
+        }
+    }
+
+    /// `kontiki` with the flags that select this cluster.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.program);
+        command.arg(format!("--context={}", self.context));
+        if let Some(path) = &self.kubeconfig {
+            let mut flag = OsString::from("--kubeconfig=");
+            flag.push(path);
+            command.arg(flag);
+        }
+        command
+    }
+}

@@ -1,0 +1,71 @@
+//! The requests that the page can make. `web/src/api/socket.ts` has the same list.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result, anyhow};
+use http_body_util::BodyExt;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use crate::{action::Action, api_path::ApiPath, cluster::Cluster, health, local::Fault, socket::Output, yaml};
+
+const JSON: &str = "application/json";
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "camelCase", deny_unknown_fields)]
+pub enum Request {
+    /// The context's name and namespace, and whether faults can be injected.
+    Info,
+    /// Streams the body of a GET: an object, a list, a watch or a log.
+    Get {
+        path: ApiPath,
+        #[serde(default)]
+        table: bool,
+    },
+    /// An object as YAML; a Secret has its values only with `reveal`.
+    Yaml {
+        path: ApiPath,
+        #[serde(default)]
+        reveal: bool,
+    },
+    /// The members of the Raft group.
+    Members,
+    /// The problems that `kontiki status` reports.
+    Status,
+    /// Streams the output of a client command.
+    Action { action: Action },
+    /// Injects a fault into a node of a local cluster, or ends one.
+    Fault { node: String, fault: Fault },
+}
+
+impl Request {
+    pub async fn run(self, cluster: &Arc<Cluster>, output: &Output) -> Result<()> {
+        let response = match self {
+            Self::Info => json!({ "context": cluster.context, "namespace": cluster.namespace, "local": cluster.local.is_some() })
+                .to_string(),
+            Self::Get { path, table } => {
+                let mut body = cluster.open(&path, if table { TABLE } else { JSON }).await?;
+                // An empty chunk reports that a watch or a log is open.
+                output.write(&[]).await?;
+                while let Some(frame) = body.frame().await {
+                    if let Ok(chunk) = frame.map_err(|error| anyhow!("the API server's response broke off: {error}"))?.into_data()
+                    {
+                        output.write(&chunk).await?;
+                    }
+                }
+                return Ok(());
+            }
+            Self::Yaml { path, reveal } => yaml::render(cluster.read(path.as_str()).await?, reveal),
+            Self::Members => health::members(cluster).await?.to_string(),
+            Self::Status => health::status(cluster).await?.to_string(),
+            Self::Action { action } => return action.run(cluster.command(), output).await,
+            Self::Fault { node, fault } => {
+                let local = cluster.local.clone().context("faults need a local cluster, and a dashboard that runs as root")?;
+                return spawn_blocking(move || local.inject(&node, fault)).await?;
+            }
+        };
+        output.write(response.as_bytes()).await
+    }
+}

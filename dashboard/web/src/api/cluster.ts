@@ -1,0 +1,45 @@
+// What the dashboard's server reports beside the API's objects, and resource usage.
+
+import { useStore } from "../store";
+import { poll } from "./remote";
+import type { Amounts, Metadata } from "./types";
+
+export const CORE = "/api/v1";
+export const APPS = "/apis/apps/v1";
+export const METRICS = "/apis/metrics.k8s.io/v1beta1";
+
+export interface Info {
+  context: string;
+  namespace: string;
+  /** Whether faults can be injected. */
+  local: boolean;
+}
+
+export interface Member {
+  name: string;
+  address: string;
+  state: "leader" | "follower" | "leaderless" | "joining" | "unreachable";
+  revision: number | null;
+  lag: number | null;
+}
+
+export interface Group {
+  term: number | null;
+  members: Member[];
+}
+
+export interface Diagnosis {
+  problems: string[];
+  /** By node name; empty unless the cluster is local. */
+  processes: Record<string, "running" | "stopped" | "paused" | "down">;
+}
+
+export interface NodeMetrics {
+  metadata: Metadata;
+  usage: Amounts;
+}
+
+export const group = () => poll<Group>({ type: "members" }, 1000, true);
+export const useInfo = () => useStore(poll<Info>({ type: "info" }, 60_000));
+export const useDiagnosis = () => useStore(poll<Diagnosis>({ type: "status" }, 4000));
+export const useNodeMetrics = () => useStore(poll<{ items: NodeMetrics[] }>({ type: "get", path: `${METRICS}/nodes` }, 5000));

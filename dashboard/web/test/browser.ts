@@ -1,0 +1,196 @@
+// Drives the dashboard in Chromium against a local cluster of three servers and the node agent-1.
+// Arguments: the address of an administrator's dashboard, that of a user who may only read pods, and a BusyBox image.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { chromium, type Locator, type Page } from "playwright-core";
+
+const [adminUrl = "", limitedUrl = "", image = ""] = process.argv.slice(2);
+const MARKUP = "<img id=injected src=/missing onerror=alert(1)><script>alert(2)</script>";
+const DEADLINE = 90_000;
+
+function kubectl(args: string[], input?: object): string {
+  return execFileSync(process.env.KUBECTL ?? "kubectl", args, { input: JSON.stringify(input), encoding: "utf8" });
+}
+
+/** Pods of a version become ready once the test creates /tmp/ready in them, unless `isReady`. */
+function applyDeployment(version: number, isReady: boolean) {
+  const script = `mkdir -p /tmp; ${isReady ? "touch /tmp/ready;" : ""} echo '${MARKUP}'; touch /tmp/log; exec tail -f /tmp/log`;
+  const readinessProbe = { exec: { command: ["test", "-e", "/tmp/ready"] }, periodSeconds: 1, timeoutSeconds: 10 };
+  const container = { name: "main", image, command: ["sh", "-c", script], readinessProbe };
+  const spec = {
+    nodeSelector: { "kubernetes.io/hostname": "agent-1" },
+    terminationGracePeriodSeconds: 0,
+    containers: [container],
+  };
+  const template = { metadata: { labels: { app: "web", version: `${version}` } }, spec };
+  kubectl(["apply", "--validate=false", "-f", "-"], {
+    apiVersion: "apps/v1",
+    kind: "Deployment",
+    metadata: { name: "web", annotations: { note: MARKUP } },
+    spec: { replicas: 1, selector: { matchLabels: { app: "web" } }, template },
+  });
+}
+
+const section = (page: Page, name: string) => page.getByRole("region", { name, exact: true });
+const sees = (within: Page | Locator, text: string | RegExp) => within.getByText(text).first().waitFor();
+const gauge = (page: Page, text: string) =>
+  section(page, "Rollout").locator(".gauge", { hasText: text }).waitFor({ state: "attached" });
+const open = (page: Page, path: string) => page.goto(`${new URL(page.url()).origin}/#${path}`);
+
+async function confirm(within: Locator, label: string, fill?: (dialog: Locator) => Promise<void>) {
+  await within.getByRole("button", { name: label, exact: true }).click();
+  const dialog = within.page().getByRole("dialog");
+  await fill?.(dialog);
+  await dialog.getByRole("button", { name: label, exact: true }).click();
+  await dialog.waitFor({ state: "detached" });
+}
+
+async function rollsOutAndFollowsALog(page: Page) {
+  await page.getByRole("link", { name: "Workloads" }).click();
+  await sees(page, "No Deployments.");
+  applyDeployment(1, true);
+  await page.getByRole("link", { name: "web" }).click();
+  await sees(page.locator(".heading"), "Available");
+  await sees(page, `note=${MARKUP}`);
+  assert.equal(await page.locator("#injected").count(), 0);
+
+  applyDeployment(2, false);
+  await sees(page.locator(".heading"), "Rolling out");
+  await gauge(page, "Old replicas1 / 1");
+  await gauge(page, "New replicas1 / 1");
+  await section(page, "History").getByRole("row", { name: "current" }).getByRole("link", { name: "NotReady" }).click();
+  await sees(page, "containers with unready status");
+  await page.getByRole("link", { name: "Logs" }).click();
+  await sees(section(page, "Logs"), MARKUP);
+  assert.equal(await page.locator("#injected").count(), 0);
+  const pod = await page.getByRole("heading", { level: 1 }).innerText();
+  kubectl(["exec", pod, "--", "sh", "-c", "echo written later >>/tmp/log; touch /tmp/ready"]);
+  await sees(section(page, "Logs"), "written later");
+
+  // The address has no token, and works as a bookmark.
+  await open(page, "/deployments/default/web");
+  await page.reload();
+  assert.doesNotMatch(page.url(), /token/);
+  await sees(page.locator(".heading"), "Available");
+  await gauge(page, "Old replicas0 / 1");
+}
+
+async function scalesAndUndoes(page: Page) {
+  await confirm(page.locator("main"), "Undo to this");
+  await section(page, "History")
+    .getByRole("row", { name: /^3 current/ })
+    .waitFor();
+  await confirm(page.locator("main"), "Scale", (dialog) => dialog.getByLabel("Replicas").fill("2"));
+  await gauge(page, "Ready2 / 2");
+  assert.equal(kubectl(["get", "deployment", "web", "-o", "jsonpath={.spec.replicas}"]), "2");
+}
+
+async function hidesSecrets(page: Page) {
+  const data = { password: btoa("swordfish") };
+  kubectl(["apply", "--validate=false", "-f", "-"], { apiVersion: "v1", kind: "Secret", metadata: { name: "login" }, data });
+  await open(page, "/resources/core/v1/secrets?namespace=default");
+  await page.getByRole("link", { name: "login" }).click();
+  await sees(page, "password: (hidden)");
+  assert.ok(!(await page.content()).includes(data.password));
+  await page.getByRole("button", { name: "Show values" }).click();
+  await sees(page, `password: ${data.password}`);
+}
+
+/** Sends a request on a socket of its own, and returns the code of its failure. */
+function failureOf(page: Page, request: object): Promise<number> {
+  const send = (request: object) =>
+    new Promise<number>((resolve, reject) => {
+      const socket = new WebSocket(`ws://${location.host}/socket?token=${localStorage.getItem("token")}`);
+      socket.binaryType = "arraybuffer";
+      socket.onopen = () => socket.send(JSON.stringify({ id: 1, request }));
+      socket.onclose = reject;
+      socket.onmessage = ({ data }) => {
+        const bytes = new Uint8Array(data);
+        if (bytes[4] === 1) resolve(JSON.parse(new TextDecoder().decode(bytes.slice(5)) || "{}").code);
+      };
+    });
+  return page.evaluate(send, request);
+}
+
+async function isNoProxy(page: Page) {
+  for (const path of ["/metrics", "/api/v1/nodes/agent-1/proxy/pods", "/api/v1/namespaces/default/pods/web/exec", adminUrl]) {
+    assert.equal(await failureOf(page, { type: "get", path }), 400, path);
+  }
+  assert.equal(await failureOf(page, { type: "action", action: { verb: "cordon", node: "--selector=a" } }), 400);
+  assert.equal(await failureOf(page, { type: "get", path: "/api/v1/nodes" }), undefined);
+}
+
+async function keepsTheUsersRights(page: Page) {
+  await page.goto(`${limitedUrl}#/pods`);
+  await page.getByRole("link", { name: /^web-/ }).first().waitFor();
+  await page.getByRole("link", { name: "Deployments" }).click();
+  await sees(section(page, "Deployments"), "deployments.apps is forbidden");
+  assert.equal(await failureOf(page, { type: "action", action: { verb: "cordon", node: "agent-1" } }), 502);
+  assert.equal(await failureOf(page, { type: "fault", node: "agent-1", fault: "kill" }), 502);
+  assert.equal(kubectl(["get", "node", "agent-1", "-o", "jsonpath={.spec.unschedulable}"]), "");
+}
+
+async function survivesTheLeader(page: Page) {
+  await page.getByRole("link", { name: "Overview" }).click();
+  const servers = section(page, "Servers");
+  const term = async () => Number((await servers.getByText("Raft term").innerText()).replace(/\D/g, ""));
+  // A killed server restarts at once, and may win the election itself.
+  for (let attempt = 1; ; attempt++) {
+    const [oldTerm, leader] = [await term(), await servers.locator(".leader h3").first().innerText()];
+    await confirm(servers.getByRole("article", { name: leader }), "Kill");
+    const elected = section(page, "Timeline").getByText(new RegExp(`is the leader in term (?!${oldTerm}$)`));
+    const [, successor = "", newTerm] = /Server (\S+) .* (\d+)/.exec(await elected.first().innerText()) ?? [];
+    if (successor !== leader && Number(newTerm) > oldTerm) {
+      await servers.locator(".leader", { hasText: successor }).waitFor();
+      break;
+    }
+    assert.ok(attempt < 5, `${leader} is still the leader`);
+    await sees(page.locator(".heading"), /^Healthy$/);
+  }
+  await sees(section(page, "Timeline"), /Killed server-/);
+  await sees(page.locator(".heading"), /^Healthy$/);
+
+  // The watches have resumed.
+  await open(page, "/nodes/agent-1");
+  await confirm(page.locator("main"), "Cordon");
+  await sees(page.locator(".heading"), "Cordoned");
+  await page.getByRole("link", { name: "Overview" }).click();
+  await sees(section(page, "Problems"), "kubectl uncordon agent-1");
+  await sees(page.locator(".top"), "Live");
+}
+
+async function main() {
+  const executablePath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"], timeout: DEADLINE });
+  const context = await browser.newContext();
+  context.setDefaultTimeout(DEADLINE);
+  const errors: string[] = [];
+  // Violations of the content security policy are console errors.
+  context.on("console", (message) => message.type() === "error" && errors.push(message.text()));
+  context.on("weberror", (error) => errors.push(String(error.error())));
+  context.on("request", (request) => request.url().startsWith("http://127.0.0.1:") || errors.push(`loaded ${request.url()}`));
+  const page = await context.newPage();
+  try {
+    await page.goto(adminUrl);
+    for (const step of [
+      rollsOutAndFollowsALog,
+      scalesAndUndoes,
+      hidesSecrets,
+      isNoProxy,
+      survivesTheLeader,
+      keepsTheUsersRights,
+    ]) {
+      console.log(`${Math.round(process.uptime())} s: ${step.name}`);
+      await step(page);
+    }
+    assert.deepEqual(errors, []);
+  } catch (error) {
+    console.error(error, errors, await page.locator("body").innerText());
+    process.exitCode = 1;
+  } finally {
+    await browser.close();
+  }
+}
+
+main();
