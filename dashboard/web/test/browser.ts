@@ -126,9 +126,9 @@ async function keepsTheUsersRights(page: Page) {
   await page.getByRole("link", { name: /^web-/ }).first().waitFor();
   await page.getByRole("link", { name: "Deployments" }).click();
   await sees(section(page, "Deployments"), "deployments.apps is forbidden");
-  assert.equal(await failureOf(page, { type: "action", action: { verb: "cordon", node: "agent-1" } }), 502);
+  assert.equal(await failureOf(page, { type: "action", action: { verb: "cordon", node: "server-1" } }), 502);
   assert.equal(await failureOf(page, { type: "fault", node: "agent-1", fault: "kill" }), 502);
-  assert.equal(kubectl(["get", "node", "agent-1", "-o", "jsonpath={.spec.unschedulable}"]), "");
+  assert.equal(kubectl(["get", "node", "server-1", "-o", "jsonpath={.spec.unschedulable}"]), "");
 }
 
 async function survivesTheLeader(page: Page) {
@@ -139,9 +139,10 @@ async function survivesTheLeader(page: Page) {
   for (let attempt = 1; ; attempt++) {
     const [oldTerm, leader] = [await term(), await servers.locator(".leader h3").first().innerText()];
     await confirm(servers.getByRole("article", { name: leader }), "Kill");
-    const elected = section(page, "Timeline").getByText(new RegExp(`is the leader in term (?!${oldTerm}$)`));
-    const [, successor = "", newTerm] = /Server (\S+) .* (\d+)/.exec(await elected.first().innerText()) ?? [];
-    if (successor !== leader && Number(newTerm) > oldTerm) {
+    const pastTerms = Array.from({ length: oldTerm + 1 }, (_, past) => past).join("|");
+    const elected = section(page, "Timeline").getByText(new RegExp(`is the leader in term (?!(${pastTerms})$)`));
+    const [, successor = ""] = /Server (\S+)/.exec(await elected.first().innerText()) ?? [];
+    if (successor !== leader) {
       await servers.locator(".leader", { hasText: successor }).waitFor();
       break;
     }
@@ -151,11 +152,12 @@ async function survivesTheLeader(page: Page) {
   await sees(section(page, "Timeline"), /Killed server-/);
   await sees(page.locator(".heading"), /^Healthy$/);
 
-  // The watches have resumed.
   await open(page, "/nodes/agent-1");
   await confirm(page.locator("main"), "Cordon");
   await sees(page.locator(".heading"), "Cordoned");
   await page.getByRole("link", { name: "Overview" }).click();
+  // This watch was opened before the kill.
+  await sees(section(page, "Nodes"), "Cordoned");
   await sees(section(page, "Problems"), "kubectl uncordon agent-1");
   await sees(page.locator(".top"), "Live");
 }

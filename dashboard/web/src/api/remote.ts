@@ -39,6 +39,7 @@ export function poll<T>(request: Request, interval: number, essential = false): 
   const key = JSON.stringify(request);
   return shared<T>(key, async (store, signal) => {
     for (let failures = 0; !signal.aborted; ) {
+      const start = Date.now();
       try {
         store.set({ data: await fetchJson<T>(request, signal) });
         failures = 0;
@@ -48,7 +49,7 @@ export function poll<T>(request: Request, interval: number, essential = false): 
         failures++;
       }
       if (essential && !signal.aborted) reportOutage(key, store.value.failure);
-      await (failures > 0 ? backoff(failures) : sleep(interval));
+      await (failures > 0 ? backoff(failures) : sleep(Math.max(interval / 4, start + interval - Date.now())));
     }
   });
 }

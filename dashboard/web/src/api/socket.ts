@@ -47,6 +47,7 @@ const DISCONNECTED = "`kontiki dashboard` is not running. After starting it, ope
 const pending = new Map<number, { data(chunk: Uint8Array): void; end(failure?: Failure): void }>();
 let connection: Promise<WebSocket> | undefined;
 let lastId = 0;
+let usedToken: string | null | undefined;
 
 /** Moves the token from the address to storage. Open tabs and bookmarks then use the token of the latest run. */
 export function storeToken() {
@@ -67,7 +68,11 @@ function receive({ data }: MessageEvent<ArrayBuffer>) {
 
 function connect(): Promise<WebSocket> {
   connection ??= new Promise((resolve, reject) => {
-    const socket = new WebSocket(`ws://${location.host}/socket?token=${localStorage.getItem("token")}`);
+    const token = localStorage.getItem("token");
+    usedToken ??= token;
+    // A new run may serve another cluster, with which this page's data must not be mixed.
+    if (token !== usedToken) return location.reload();
+    const socket = new WebSocket(`ws://${location.host}/socket?token=${token}`);
     socket.binaryType = "arraybuffer";
     socket.onopen = () => resolve(socket);
     socket.onmessage = receive;

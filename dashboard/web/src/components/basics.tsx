@@ -148,7 +148,10 @@ export function Gauge(props: { label: string; value?: number; total: number; for
       <span class="bar">
         <span style={{ width: `${share * 100}%` }} />
       </span>
-      <span class="number">{value === undefined ? missing : `${format(value)} / ${format(total)}`}</span>
+      <span class="number">
+        {value === undefined ? missing : format(value)}
+        {value !== undefined && <span class="total">{` / ${format(total)}`}</span>}
+      </span>
     </div>
   );
 }

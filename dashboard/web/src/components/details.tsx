@@ -34,7 +34,7 @@ export function EventTable({
     { title: "Last seen", cell: (event) => <Age of={lastSeen(event)} /> },
     {
       title: "Reason",
-      width: 2.2,
+      width: 3.2,
       cell: ({ reason = "", type }) => <Badge state={{ label: reason, tone: type === "Warning" ? "bad" : "idle" }} />,
     },
     ...(withObject ? [subject] : []),

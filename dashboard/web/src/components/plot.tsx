@@ -23,6 +23,12 @@ const INCREMENTS = {
   bytes: Array.from({ length: 44 }, (_, power) => 2 ** power),
 };
 
+/** At least a minute, also for a single sample. */
+function timeRange(times: ArrayLike<number> = []): [number, number] {
+  const last = times[times.length - 1] ?? 0;
+  return [Math.min(times[0] ?? 0, last - 60), last];
+}
+
 export function Plot({ times, series, format, unit }: Props) {
   const element = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot | undefined>(undefined);
@@ -48,7 +54,7 @@ export function Plot({ times, series, format, unit }: Props) {
       padding: [10, 28, 0, 0],
       cursor: { drag: { x: false } },
       scales: {
-        x: { range: (_, min, max) => [Math.min(min, max - 60), max] },
+        x: { range: ({ data: [all] }) => timeRange(all) },
         y: { range: (_, __, max) => [0, max > 0 ? max * 1.15 : unit ? 1 : 0.001] },
       },
       axes: [

@@ -21,6 +21,11 @@ export function describeExit({ terminated }: ContainerState = {}): string | unde
   return `exited with code ${terminated.exitCode} (${[terminated.reason, terminated.message].filter(Boolean).join(": ")})`;
 }
 
+/** Whether a container waits for a reason other than a normal start. */
+export function isStuck(reason = ""): boolean {
+  return !["", "ContainerCreating", "PodInitializing"].includes(reason);
+}
+
 export function podState(pod: Pod): State {
   const { phase, reason, message, initContainerStatuses = [], containerStatuses = [] } = pod.status ?? {};
   if (pod.metadata.deletionTimestamp) return { label: "Terminating", tone: "idle" };
@@ -30,7 +35,7 @@ export function podState(pod: Pod): State {
   if (scheduled?.status === "False") return { label: scheduled.reason ?? "Pending", tone: "bad", reason: scheduled.message };
   for (const { name, state = {}, lastState } of [...initContainerStatuses, ...containerStatuses]) {
     const { waiting, terminated } = state;
-    if (waiting?.reason && !["ContainerCreating", "PodInitializing"].includes(waiting.reason)) {
+    if (waiting?.reason && isStuck(waiting.reason)) {
       const exit = describeExit(lastState);
       const details = [exit, waiting.message].filter(Boolean).join("; ");
       return { label: waiting.reason, tone: "bad", reason: `Container ${name}${exit ? "" : ":"} ${details}` };

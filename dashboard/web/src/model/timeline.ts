@@ -42,7 +42,7 @@ function track<T>(store: Store<Remote<T>>, describe: (data: T) => Facts, isEnabl
     const facts = describe(store.value.data);
     if (known && isEnabled()) {
       for (const [subject, [text, tone]] of facts) if (known.get(subject)?.[0] !== text) record(`${subject} ${text}`, tone);
-      for (const subject of known.keys()) if (!facts.has(subject)) record(`${subject} is gone`, "idle");
+      for (const subject of known.keys()) if (!facts.has(subject)) record(`${subject} removed`, "idle");
     }
     known = facts;
   };
@@ -69,7 +69,11 @@ function podFacts(pods: Pod[]): Facts {
   return new Map(
     pods.map((pod) => {
       const { label, tone } = podState(pod);
-      return [`Pod ${keyOf(pod)}`, [pod.spec.nodeName ? `on ${pod.spec.nodeName}: ${label}` : `is ${label}`, tone]];
+      const { nodeName } = pod.spec;
+      // One entry for both steps of a normal start.
+      const isStarting = label === "Pending" || label === "ContainerCreating";
+      const text = isStarting ? "created" : `${label}${nodeName ? ` on ${nodeName}` : ""}`;
+      return [`${keyOf(pod)}:`, [text, tone]];
     }),
   );
 }

@@ -29,7 +29,7 @@ function Server({ member: { name, address, state, revision, lag } }: { member: M
         <h3>{name}</h3>
         <Badge state={{ label: state, tone: TONES[state] }} />
       </header>
-      <p class="muted">
+      <p class="muted position">
         {[address, revision !== null && `revision ${revision}`, lag !== null && `lag ${lag}`].filter(Boolean).join(" · ")}
       </p>
       <div class="actions small">

@@ -13,7 +13,7 @@ import { Plot } from "../components/plot";
 import { nodeLink } from "../components/pods";
 import { type Column, Table } from "../components/table";
 import { bytes, cores, quantity } from "../model/format";
-import { describeExit, podState, type State } from "../model/state";
+import { describeExit, isStuck, podState, type State } from "../model/state";
 import { link } from "../router";
 import { useStore } from "../store";
 import { KINDS } from "./workloads";
@@ -67,7 +67,8 @@ function containerState({ state, ready }: Partial<ContainerStatus> = {}): State 
   if (state?.running) return ready ? { label: "Running", tone: "good" } : { label: "NotReady", tone: "busy" };
   if (state?.terminated)
     return { label: state.terminated.reason ?? "Terminated", tone: state.terminated.exitCode ? "bad" : "idle" };
-  return { label: state?.waiting?.reason ?? "Waiting", tone: "busy", reason: state?.waiting?.message };
+  const label = state?.waiting?.reason;
+  return { label: label ?? "Waiting", tone: isStuck(label) ? "bad" : "busy", reason: state?.waiting?.message };
 }
 
 function Containers({ pod: { spec, status } }: { pod: Pod }) {

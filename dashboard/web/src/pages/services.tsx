@@ -34,7 +34,8 @@ function endpointsOf(slices: EndpointSlice[] = []): Endpoint[] {
 function readiness(service: Service, endpoints: Endpoint[]): State {
   if (service.spec.type === "ExternalName") return { label: "External", tone: "idle" };
   const ready = endpoints.filter(isReady).length;
-  if (endpoints.length === 0) return { label: "No endpoints", tone: "bad" };
+  if (endpoints.length === 0)
+    return service.spec.selector ? { label: "No endpoints", tone: "bad" } : { label: "No selector", tone: "idle" };
   return {
     label: `${ready} of ${endpoints.length} ready`,
     tone: ready === 0 ? "bad" : ready < endpoints.length ? "busy" : "good",
