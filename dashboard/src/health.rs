@@ -18,13 +18,10 @@ use crate::cluster::Cluster;
 /// Reading objects waits for a quorum.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each member's state and lag. The term is null except in a local cluster, because the API does not report it.
+/// Each member's state and lag. The term is the leader's.
 pub async fn members(cluster: &Cluster) -> Result<Value> {
     let members = cluster.members().await?;
-    let term = match (cluster.local.clone(), health::leader(&members).map(|leader| leader.peer.ip())) {
-        (Some(local), Some(leader)) => spawn_blocking(move || local.term(leader)).await?.ok(),
-        _ => None,
-    };
+    let term = health::leader(&members).and_then(|leader| leader.status.as_ref()?.term);
     let row = |member: &Member| {
         json!({
             "name": if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() },

@@ -1,32 +1,15 @@
-//! What root can do with a local cluster beyond its API: diagnose it, read its Raft term and inject faults. Every method blocks.
+//! What root can do with a local cluster beyond its API: diagnose it and inject faults. Every method blocks.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
-
-use anyhow::{Context, Result};
-use http::Method;
-use kontiki_client::{
-    Client,
-    https::{self, HttpsConfig},
-};
-use kontiki_deploy::{
-    local::{
-        diagnosis::{self, ObservedNode, Process},
-        faults::{self, Action},
-        link,
-        paths::Paths,
-        preflight, provision, status,
-    },
-    pki::Pair,
-    spec::STORE_CLIENT_PORT,
+use anyhow::Result;
+use kontiki_deploy::local::{
+    diagnosis::{self, ObservedNode, Process},
+    faults::{self, Action},
+    paths::Paths,
+    preflight, provision, status,
 };
 use kontiki_node::cluster::autoscaler;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-
-const TERM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The subcommands of `kontiki node` that the page offers.
 #[derive(Clone, Copy, Deserialize)]
@@ -86,23 +69,5 @@ impl LocalCluster {
             (seen.node.name.clone(), Value::from(state))
         };
         Ok(json!({ "problems": problems, "processes": observed.nodes.iter().map(process).collect::<Map<_, _>>() }))
-    }
-
-    /// The Raft term of the store member at `address`.
-    pub fn term(&self, address: IpAddr) -> Result<u64> {
-        let paths = Paths::new(&self.name)?;
-        let pair = Pair::read(&paths.pki(), "store-client")?;
-        let config = HttpsConfig {
-            servers: vec![format!("https://{}", SocketAddr::new(address, STORE_CLIENT_PORT))],
-            authority_pem: std::fs::read_to_string(paths.pki().join("store-ca.crt"))?,
-            identity: Some(https::identity(&pair.certificate, &pair.key)?),
-            token_file: None,
-        };
-        link::inside(&paths.link(), async move |_| {
-            let client = Client::https(config, "kontiki")?;
-            let request = client.request(Method::POST, "/v3/maintenance/status".to_owned(), "application/json", "{}".into());
-            let status: Value = serde_json::from_slice(&tokio::time::timeout(TERM_TIMEOUT, request).await??)?;
-            Ok(status["raftTerm"].as_str().context("the store reported no term")?.parse::<u64>()?)
-        })
     }
 }

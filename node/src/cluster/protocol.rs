@@ -199,6 +199,8 @@ pub struct Member {
 pub struct ServerStatus {
     /// The member that it follows, if any.
     pub leader: Option<u64>,
+    /// Its Raft term. Older servers do not report it.
+    pub term: Option<u64>,
     /// The store revision that it has applied.
     pub revision: i64,
     /// The state of its backups.

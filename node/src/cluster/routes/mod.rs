@@ -57,11 +57,17 @@ impl Routes {
     }
 
     fn status(&self) -> ServerStatus {
-        let leader = self.running.store.leadership().borrow().leader_id;
+        let leadership = self.running.store.leadership().borrow().clone();
         let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.running));
         problems.extend(tasks::backups::overdue_problem(&self.running));
-        ServerStatus { leader, revision: self.running.store.revision(), backups: Some(self.running.backups.status()), problems }
+        ServerStatus {
+            leader: leadership.leader_id,
+            term: Some(leadership.term),
+            revision: self.running.store.revision(),
+            backups: Some(self.running.backups.status()),
+            problems,
+        }
     }
 
     async fn route(&self, call: &Call) -> Result<Value, Status> {
