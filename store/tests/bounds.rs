@@ -172,6 +172,20 @@ async fn ten_thousand_leases_live_and_only_short_ones_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_does_not_keep_the_values_of_its_keys_in_memory() {
+    let _alone = ALONE.lock().await;
+    let folder = tempfile::tempdir().unwrap();
+    let handle = member(&folder).await;
+    let lease = handle.lease_grant(pb::LeaseGrantRequest { ttl: 3600, id: 0 }).await.unwrap().id;
+    let before = heap::begin();
+    for number in 0..40 {
+        handle.put(pb::PutRequest { lease, ..put(format!("k{number}"), vec![b'v'; 1_500_000]) }).await.unwrap();
+    }
+    let more = heap::most().saturating_sub(before);
+    assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_values_do_not_stay_in_memory() {
     let _alone = ALONE.lock().await;
     let folder = tempfile::tempdir().unwrap();

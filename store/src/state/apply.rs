@@ -330,7 +330,8 @@ impl<'a> Writer<'a> {
 
     fn attach(&mut self, id: i64, key: &Bytes) {
         if let Some(lease) = self.memory.leases.get_mut(&id) {
-            lease.keys.insert(key.clone());
+            // A copy: the key is a slice of its log entry, which would otherwise stay in memory as long as the lease.
+            lease.keys.insert(Bytes::copy_from_slice(key));
             self.batch.put_cf(&self.families.leases, keys::lease_key(id, key), []);
         }
     }
