@@ -30,7 +30,7 @@ pub struct Global<'a> {
     pub hard: Vec<Domains<'a>>,
     /// The fewest pods in a domain of each hard constraint.
     pub fewest: Vec<i64>,
-    /// Domains of each soft constraint.
+    /// Domains of each soft constraint, counting only the nodes that have a matching pod.
     pub soft: Vec<Domains<'a>>,
     /// Pods that meet the required affinity, by term and domain.
     pub affinity: Vec<AHashMap<&'a str, i64>>,
@@ -70,11 +70,13 @@ impl<'a> Global<'a> {
             [(&mut self.hard, &local.hard, &subject.hard, false), (&mut self.soft, &local.soft, &subject.soft, true)]
         {
             for ((domains, count), constraint) in domains.iter_mut().zip(counts).zip(constraints) {
-                // A wish about hosts is scored by each host's own count.
-                if soft && constraint.topology_key == HOSTNAME {
+                let Some(count) = *count else { continue };
+                // A soft constraint is scored by pods alone, and one about hosts by each host's own count. Most nodes have none
+                // of the pods, and skipping them saves a label lookup for each node in each cycle.
+                if soft && (count == 0 || constraint.topology_key == HOSTNAME) {
                     continue;
                 }
-                if let (Some(count), Some(value)) = (count, value(&constraint.topology_key)) {
+                if let Some(value) = value(&constraint.topology_key) {
                     let domain = domains.entry(value).or_default();
                     domain.nodes += sign;
                     domain.pods += sign * count;
