@@ -108,7 +108,11 @@ impl<T> Cache<T> {
             None => self.objects.remove(key),
         };
         let old = old.map(|entry| entry.object);
-        for word in old.as_deref().map(self.index).unwrap_or_default() {
+        let stale = old.as_deref().map(self.index).unwrap_or_default();
+        if stale == fresh {
+            return old;
+        }
+        for word in stale {
             if let Some(keys) = self.words.get_mut(&word) {
                 keys.remove(key);
                 if keys.is_empty() {
@@ -196,6 +200,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         let picture = self.picture.read();
         let keys = picture.words.get(word).into_iter().flatten();
         keys.filter_map(|key| picture.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
+    }
+
+    /// The number of objects.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.picture.read().objects.len()
     }
 
     /// All objects, in order of their keys.

@@ -173,16 +173,16 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
 }
 
 /// Creates a pod and waits briefly for it to appear in `cache`. Until it does, it counts as an expectation of its owner.
-pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<Value, Error> {
+pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<(), Error> {
     let namespace = &owner.meta.namespace;
     let pending = context.expectations.expect_create(owner.meta);
-    match context.client().create::<Value>(PODS, namespace, pod).await {
+    match context.client().create::<Bare>(PODS, namespace, pod).await {
         Ok(made) => {
             pending.confirm();
-            let name = made["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+            let name = made.metadata.name;
             owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
             seen(|| cache.get(namespace, &name).is_some()).await;
-            Ok(made)
+            Ok(())
         }
         Err(error) => {
             if !error.is_namespace_terminating() {

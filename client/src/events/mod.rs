@@ -143,7 +143,7 @@ impl Sink {
                 result => return result.map(drop),
             }
         }
-        self.client.create::<Value>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await.map(drop)
+        self.client.create::<serde::de::IgnoredAny>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await.map(drop)
     }
 
     fn event(&self, occurrence: &Occurrence, correlated: &CorrelatedEvent, at: Timestamp) -> Value {

@@ -168,7 +168,7 @@ impl Sink {
                 result => return result.map(drop),
             }
         }
-        self.client.create::<Value>(EVENTS_V1, namespace, &self.event(told)).await.map(drop)
+        self.client.create::<serde::de::IgnoredAny>(EVENTS_V1, namespace, &self.event(told)).await.map(drop)
     }
 
     fn event(&self, told: &PendingEvent) -> Value {

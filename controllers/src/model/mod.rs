@@ -68,6 +68,7 @@ pub struct Meta {
     /// Who must agree before it goes.
     pub finalizers: Vec<String>,
     /// Who it belongs to.
+    #[serde(deserialize_with = "exact")]
     pub owner_references: Vec<OwnerReference>,
 }
 
@@ -75,6 +76,15 @@ fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::
     let mut annotations = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     Ok(annotations)
+}
+
+/// A list without spare capacity. One that grows while it is decoded has room for four items, and most lists of a pod have one.
+fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    let mut grown = Vec::<T>::deserialize(deserializer)?;
+    // `shrink_to_fit` would not do: the allocator keeps a block that stays at least half full.
+    let mut exact = Vec::with_capacity(grown.len());
+    exact.append(&mut grown);
+    Ok(exact)
 }
 
 /// A whole second, as the API keeps times.

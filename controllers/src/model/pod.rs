@@ -5,7 +5,7 @@ use kontiki_api::taint::Toleration;
 use kontiki_client::reflector::ObjectKey;
 use serde::Deserialize;
 
-use super::{Condition, Meta};
+use super::{Condition, Meta, exact};
 
 /// A pod.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -32,12 +32,16 @@ pub struct PodSpec {
     /// `Always`, `OnFailure` or `Never`.
     pub restart_policy: String,
     /// Containers.
+    #[serde(deserialize_with = "exact")]
     pub containers: Vec<Container>,
     /// Containers that run before, or beside them.
+    #[serde(deserialize_with = "exact")]
     pub init_containers: Vec<Container>,
     /// Tolerations.
+    #[serde(deserialize_with = "exact")]
     pub tolerations: Vec<Toleration>,
     /// Volumes, for their claims.
+    #[serde(deserialize_with = "exact")]
     pub volumes: Vec<Volume>,
     /// What it asks for as a whole.
     pub resources: Resources,
@@ -78,6 +82,7 @@ pub struct Container {
     /// Name.
     pub name: String,
     /// Ports.
+    #[serde(deserialize_with = "exact")]
     pub ports: Vec<ContainerPort>,
     /// `Always` makes an init container one that runs beside the others.
     pub restart_policy: String,
@@ -154,6 +159,7 @@ pub struct PodStatus {
     /// One word about the phase.
     pub reason: String,
     /// Conditions.
+    #[serde(deserialize_with = "exact")]
     pub conditions: Vec<Condition>,
     /// Addresses.
     #[serde(rename = "podIPs")]
@@ -161,8 +167,10 @@ pub struct PodStatus {
     /// When the node took it.
     pub start_time: Option<Timestamp>,
     /// How its containers are.
+    #[serde(deserialize_with = "exact")]
     pub container_statuses: Vec<ContainerStatus>,
     /// How its init containers are.
+    #[serde(deserialize_with = "exact")]
     pub init_container_statuses: Vec<ContainerStatus>,
     /// Claims of devices that were made for it, by the names that containers know.
     pub resource_claim_statuses: Vec<PodResourceClaim>,

@@ -50,6 +50,7 @@ pub struct Meta {
     /// When it is to be gone.
     pub deletion_timestamp: Option<Timestamp>,
     /// Owners, of which the managing one matters.
+    #[serde(deserialize_with = "list")]
     pub owner_references: Vec<Owner>,
 }
 
@@ -92,7 +93,10 @@ impl Meta {
     }
 }
 
-/// Null is an empty list.
+/// Null is an empty list. The result has no spare capacity, which would add up over many pods.
 pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
+    let mut grown = Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default();
+    let mut exact = Vec::with_capacity(grown.len());
+    exact.append(&mut grown);
+    Ok(exact)
 }

@@ -272,7 +272,7 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
         pod_affinity: PodAffinity::parse(&spec["affinity"]["podAffinity"], namespace),
         pod_anti_affinity: PodAffinity::parse(&spec["affinity"]["podAntiAffinity"], namespace),
         spread: list("topologySpreadConstraints").map(|one| SpreadConstraint::parse(one, &metadata.labels)).collect(),
-        tolerations: Vec::deserialize(&spec["tolerations"]).unwrap_or_default(),
+        tolerations: super::list(&spec["tolerations"]).unwrap_or_default(),
         requests: Requests::from(&pod_requests(spec)),
         score_requests: (scored.milli_cpu, scored.memory),
         host_ports: ports.filter_map(host_port).collect(),
