@@ -18,8 +18,8 @@ pub const WATCH_BATCH: usize = 256;
 pub const WATCH_QUEUE: usize = 4;
 /// Bytes of events from which on they are such a piece: with the last of them most fit into one frame of HTTP/2.
 pub const WATCH_PIECE_BYTES: usize = 12 * 1024;
-/// Watches that all clients together may have open.
-pub const WATCHES_MAX: usize = 100_000;
+/// Watches that all clients together may have open. A node with 30 pods in as many namespaces has about 40.
+pub const WATCHES_MAX: usize = 300_000;
 /// Watches that one user may have open: a controller manager has some hundreds.
 pub const WATCHES_OF_USER_MAX: usize = 5_000;
 /// How long a member may be without a leader before it ends its watches: three election timeouts.
@@ -27,7 +27,7 @@ pub const CUT_OFF_AFTER: Duration = Duration::from_millis(1800);
 /// What each watcher of the same objects adds to the time that one of them rests between two sends.
 const WATCH_REST_EACH: Duration = Duration::from_micros(100);
 /// Longest of these rests.
-const WATCH_REST_MAX: Duration = Duration::from_millis(50);
+const WATCH_REST_MAX: Duration = Duration::from_millis(250);
 /// Shorter rests cost more than they save.
 const WATCH_REST_MIN: Duration = Duration::from_millis(2);
 /// Wait between two bookmarks.
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn only_many_watchers_rest() {
-        for (company, milliseconds) in [(0, 0), (1, 0), (19, 0), (20, 2), (200, 20), (1000, 50), (usize::MAX, 50)] {
+        for (company, milliseconds) in [(0, 0), (1, 0), (19, 0), (20, 2), (200, 20), (1000, 100), (usize::MAX, 250)] {
             assert_eq!(watch_rest(company), Duration::from_millis(milliseconds), "{company}");
         }
     }

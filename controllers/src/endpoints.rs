@@ -116,7 +116,8 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::enqueue_changed(&context.services, &queue);
-    endpoint_slice::enqueue_services_of_pods(&context.services, &context.pods, &queue);
+    let add = Arc::clone(&queue);
+    endpoint_slice::on_services_of_pods(&context.services, &context.pods, move |key| add.add(key));
     let add = Arc::clone(&queue);
     context.endpoints.on_version(move |endpoints| {
         if endpoints.metadata.label(MANAGED_BY) == MANAGER {

@@ -11,7 +11,7 @@ pub mod metrics;
 mod tests;
 pub mod topology;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use kontiki_api::resources::{ENDPOINT_SLICES, SERVICES};
@@ -41,6 +41,10 @@ pub const TRIGGERED: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// Label of what belongs to a Service without an address.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
+/// Clusters with fewer nodes write every change at once.
+const BATCHED_FROM_NODES: u32 = 100;
+const BATCH_PERIOD_PER_NODE: Duration = Duration::from_micros(200);
+const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
 /// A Service.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -116,17 +120,24 @@ pub struct Slice {
 
 objects!(Service, Slice);
 
+/// How long changes to a Service's pods are collected into one write. Each write is sent to every node.
+fn batch_period(nodes: usize) -> Duration {
+    let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+    if nodes < BATCHED_FROM_NODES { Duration::ZERO } else { BATCH_PERIOD_PER_NODE.saturating_mul(nodes).min(BATCH_PERIOD_MAX) }
+}
+
 /// Begins to write slices.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::enqueue_changed(&context.services, &queue);
-    enqueue_services_of_pods(&context.services, &context.pods, &queue);
+    let (add, nodes) = (Arc::clone(&queue), Arc::clone(&context.nodes));
+    let enqueue = move |key| add.add_after(key, batch_period(nodes.count()));
+    on_services_of_pods(&context.services, &context.pods, enqueue.clone());
     enqueue_topology_aware(context, &queue);
-    let add = Arc::clone(&queue);
     context.endpoint_slices.on_version(move |slice| {
         let meta = &slice.metadata;
         if meta.label(MANAGED_BY) == MANAGER {
-            add.add(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
+            enqueue(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
         }
     });
     let work = run::controller(context, &queue, "endpoint_slice", cancel, counted);
@@ -136,13 +147,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Queues the Services of each pod of which something changes that they are told.
-pub fn enqueue_services_of_pods(
+/// Calls `enqueue` for the Services of each pod whose endpoint changes.
+pub fn on_services_of_pods(
     services: &Arc<SharedInformer<Service>>,
     pods: &SharedInformer<Pod>,
-    queue: &Arc<WorkQueue<ObjectKey>>,
+    enqueue: impl Fn(ObjectKey) + Send + Sync + 'static,
 ) {
-    let (all, add) = (Arc::clone(services), Arc::clone(queue));
+    let all = Arc::clone(services);
     pods.on_change(move |change| {
         let told = |pod: &Pod| {
             let meta = &pod.metadata;
@@ -161,7 +172,7 @@ pub fn enqueue_services_of_pods(
         let services = all.in_namespace(&change.key.namespace);
         for pod in change.old.iter().chain(&change.new) {
             let selecting = services.iter().filter(|service| service.selects(&pod.metadata.labels));
-            selecting.for_each(|service| add.add(service.metadata.key()));
+            selecting.for_each(|service| enqueue(service.metadata.key()));
         }
     });
 }

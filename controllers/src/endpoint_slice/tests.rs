@@ -129,3 +129,10 @@ async fn a_service_that_a_finalizer_holds_loses_pods_that_are_gone_and_gets_no_n
     let place = ("discovery.k8s.io/v1/endpointslices", "n/web-1");
     testing::work_until_changed(&[start], [service, slice], [], place, is_empty).await;
 }
+
+#[test]
+fn only_large_clusters_batch_their_writes() {
+    for (nodes, milliseconds) in [(0, 0), (99, 0), (100, 20), (500, 100), (5000, 1000), (usize::MAX, 1000)] {
+        assert_eq!(batch_period(nodes), Duration::from_millis(milliseconds), "{nodes}");
+    }
+}
