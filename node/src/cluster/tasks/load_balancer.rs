@@ -110,7 +110,7 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     let reserved: Vec<u16> = tcp.into_iter().chain([running.server.settings().api_port]).chain(options.kubelet_port).collect();
     loop {
         let mut result = Ok(());
-        if running.is_leader() {
+        if running.is_leader() && services.list().iter().any(|service| service.is_handled()) {
             for (key, outcome) in plan(services.entries(), nodes.entries(), &reserved) {
                 result = result.and(apply(&running, &key, outcome).await);
             }
@@ -131,7 +131,7 @@ fn plan(
     nodes.retain(|(_, node)| is_ready(node) && !node.metadata.labels.contains_key(EXCLUDE_LABEL));
     nodes.sort_by(|one, other| one.0.cmp(&other.0));
     let addresses: Vec<IpAddr> = nodes.iter().take(NODES_MAX).flat_map(|(_, node)| node.addresses()).collect();
-    services.retain(|(_, service)| service.is_balanced() || service.condition().is_some());
+    services.retain(|(_, service)| service.is_handled());
     services.sort_by_cached_key(|(key, service)| {
         (service.ingress().is_empty(), service.metadata.creation_timestamp.clone(), key.clone())
     });
@@ -171,6 +171,10 @@ impl Node {
 }
 
 impl Service {
+    fn is_handled(&self) -> bool {
+        self.is_balanced() || self.condition().is_some()
+    }
+
     fn is_balanced(&self) -> bool {
         self.spec.r#type == "LoadBalancer" && self.spec.load_balancer_class.is_none()
     }
