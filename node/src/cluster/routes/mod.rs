@@ -57,7 +57,7 @@ impl Routes {
     }
 
     fn status(&self) -> ServerStatus {
-        let leadership = self.running.store.leadership().borrow().clone();
+        let leadership = *self.running.store.leadership().borrow();
         let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.running));
         problems.extend(tasks::backups::overdue_problem(&self.running));
