@@ -135,20 +135,16 @@ async function survivesTheLeader(page: Page) {
   await page.getByRole("link", { name: "Overview" }).click();
   const servers = section(page, "Servers");
   const term = async () => Number((await servers.getByText("Raft term").innerText()).replace(/\D/g, ""));
-  // A killed server restarts at once, and may win the election itself.
-  for (let attempt = 1; ; attempt++) {
-    const [oldTerm, leader] = [await term(), await servers.locator(".leader h3").first().innerText()];
-    await confirm(servers.getByRole("article", { name: leader }), "Kill");
-    const pastTerms = Array.from({ length: oldTerm + 1 }, (_, past) => past).join("|");
-    const elected = section(page, "Timeline").getByText(new RegExp(`is the leader in term (?!(${pastTerms})$)`));
-    const [, successor = ""] = /Server (\S+)/.exec(await elected.first().innerText()) ?? [];
-    if (successor !== leader) {
-      await servers.locator(".leader", { hasText: successor }).waitFor();
-      break;
-    }
-    assert.ok(attempt < 5, `${leader} is still the leader`);
-    await sees(page.locator(".heading"), /^Healthy$/);
-  }
+  const [oldTerm, leader] = [await term(), await servers.locator(".leader h3").first().innerText()];
+  const card = servers.getByRole("article", { name: leader });
+  await confirm(card, "Kill");
+  const pastTerms = Array.from({ length: oldTerm + 1 }, (_, past) => past).join("|");
+  const elected = section(page, "Timeline").getByText(new RegExp(`is the leader in term (?!(${pastTerms})$)`));
+  // A killed server restarts at once, and may win the election itself. An isolated one cannot.
+  const wonAgain = (await elected.first().innerText()).includes(`Server ${leader} `);
+  if (wonAgain) await confirm(card, "Isolate");
+  await servers.locator(".leader", { hasNotText: leader }).waitFor();
+  if (wonAgain) await confirm(card, "Rejoin");
   await sees(section(page, "Timeline"), /Killed server-/);
   await sees(page.locator(".heading"), /^Healthy$/);
 
