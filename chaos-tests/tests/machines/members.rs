@@ -1,6 +1,7 @@
 //! Changes of the servers: replacement, removal, the VIP, and recovery from a lost quorum.
 
 use std::{
+    fs,
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -86,6 +87,10 @@ pub fn reset(host: &Host) -> Result<()> {
     let kubectl = survivor.kubectl()?;
     kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])?;
     survivor.fails("server --cluster-reset", "another kontiki process is using")?;
+    wait("the survivor has recorded the server that joined beside it", || {
+        ensure!(fs::read_to_string(survivor.data("server/node.json"))?.contains("\"192.0.2.2\""));
+        Ok(())
+    })?;
     survivor.stop(Signal::SIGKILL)?;
     survivor.fails("server --cluster-reset", "other servers of this cluster are running: 192.0.2.1, 192.0.2.2")?;
     first.power_off()?;
