@@ -174,8 +174,8 @@ async fn ten_thousand_leases_live_and_only_short_ones_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_does_not_keep_the_values_of_its_keys_in_memory() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().unwrap();
-    let handle = member(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let handle = member(&directory).await;
     let lease = handle.lease_grant(pb::LeaseGrantRequest { ttl: 3600, id: 0 }).await.unwrap().id;
     let before = heap::begin();
     for number in 0..40 {
