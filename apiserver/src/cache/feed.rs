@@ -1,6 +1,11 @@
 //! The single store watch that feeds every resource cache.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use kontiki_api::{
     registry::{self, Resource},
@@ -279,7 +284,7 @@ async fn follow(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
                 continue;
             }
             _ = sweep.tick() => {
-                caches.all().iter().for_each(|cache| cache.let_pages_go());
+                caches.all().iter().for_each(|cache| cache.expire(Instant::now()));
                 continue;
             }
         };

@@ -12,6 +12,7 @@ mod decoded;
 mod feed;
 mod interest;
 mod labels;
+mod node_changes;
 mod notifications;
 mod object;
 mod pagination;
@@ -21,6 +22,7 @@ mod versions;
 
 pub use feed::{Caches, start};
 pub use interest::Interest;
+pub use node_changes::ChangedKey;
 pub use notifications::ChangeReceiver;
 pub use object::{CachedObject, decode_object};
 pub use pagination::Remainder;

@@ -15,9 +15,10 @@ use tokio_util::sync::CancellationToken;
 use super::{
     decoded::Decoded,
     interest::{Interest, Interests, Queue},
+    node_changes::{ChangedKey, NodeChanges},
     object::CachedObject,
     pagination::{Pages, Remainder},
-    snapshot::Snapshot,
+    snapshot::{Snapshot, node_field},
 };
 
 /// Most events that a window holds.
@@ -98,6 +99,8 @@ struct State {
     since: i64,
     /// Revision of the last event.
     last: i64,
+    /// Set for the resources whose objects belong to a node.
+    node_changes: Option<NodeChanges>,
 }
 
 /// One resource.
@@ -170,7 +173,8 @@ impl ResourceCache {
     #[must_use]
     pub fn new(resource: &'static Resource, prefix: String) -> Self {
         let (interests, pages, closed) = (Interests::default(), Mutex::default(), Mutex::default());
-        let state = RwLock::new(State { objects: Snapshot::of(resource), ..State::default() });
+        let node_changes = node_field(resource).map(NodeChanges::new);
+        let state = RwLock::new(State { objects: Snapshot::of(resource), node_changes, ..State::default() });
         Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
     }
 
@@ -212,6 +216,9 @@ impl ResourceCache {
         state.bytes = 0;
         state.since = revision;
         state.last = revision;
+        if let Some(log) = &mut state.node_changes {
+            log.reset(revision);
+        }
         self.interests.lose();
     }
 
@@ -284,6 +291,9 @@ impl ResourceCache {
     fn push(&self, state: &mut State, event: Event) {
         state.last = event.revision;
         let position = state.first + state.events.len() as u64;
+        if let Some(log) = &mut state.node_changes {
+            log.record(&event, Instant::now());
+        }
         let event = Arc::new(event);
         state.push(Arc::clone(&event));
         self.interests.tell(&event.change, position, WINDOW_EVENTS_MAX);
@@ -299,6 +309,14 @@ impl ResourceCache {
             return Err(WindowError::TooOld);
         }
         Ok(self.subscribe_within(&state, interest, revision))
+    }
+
+    /// The keys of one node that changed after `revision`, and the revision up to which that list is complete. `None` if
+    /// `interest` is not one node, or `revision` is too old.
+    #[must_use]
+    pub fn node_changes(&self, interest: &Interest, revision: i64) -> Option<(Vec<ChangedKey>, i64)> {
+        let state = self.state.read();
+        Some((state.node_changes.as_ref()?.after(interest, revision)?, state.last))
     }
 
     /// The objects as they are, the revision at which they are so at least, and all events that come.
@@ -387,9 +405,12 @@ impl ResourceCache {
         self.pages.lock().counted(revision, rest)
     }
 
-    /// Lets snapshots go whose time is over.
-    pub(super) fn let_pages_go(&self) {
-        self.pages.lock().let_go(Instant::now());
+    /// Drops expired list snapshots and entries of the log of changes by node.
+    pub(super) fn expire(&self, now: Instant) {
+        self.pages.lock().let_go(now);
+        if let Some(log) = &mut self.state.write().node_changes {
+            log.expire(now);
+        }
     }
 
     /// All objects and the position after their last change.

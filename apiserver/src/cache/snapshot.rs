@@ -14,6 +14,11 @@ use super::{
 /// The selectable field by which objects are indexed: each node asks for its own pods, and for its own devices.
 const NODE_NAME: &str = "spec.nodeName";
 
+/// Position of [`NODE_NAME`] among a resource's selectable fields.
+pub(super) fn node_field(resource: &Resource) -> Option<usize> {
+    resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME)
+}
+
 /// Objects in the order of their keys. A copy shares everything with the cache, and later changes do not show in it.
 #[derive(Clone, Default)]
 pub struct Snapshot {
@@ -53,8 +58,7 @@ type Objects<'a> = Box<dyn Iterator<Item = &'a Arc<CachedObject>> + 'a>;
 impl Snapshot {
     /// One without objects.
     pub(super) fn of(resource: &Resource) -> Self {
-        let field = resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME);
-        Self { by_node: field.map(|field| Index { field, entries: OrdSet::new() }), ..Self::default() }
+        Self { by_node: node_field(resource).map(|field| Index { field, entries: OrdSet::new() }), ..Self::default() }
     }
 
     /// Takes an object in; out comes the one whose place it takes.

@@ -154,6 +154,53 @@ async fn the_past_comes_from_history_and_what_is_compacted_ends_the_watch() {
 }
 
 #[tokio::test]
+async fn a_node_resumes_before_the_window_without_the_history_of_other_nodes() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let handle = testing::server().await;
+    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    let create = async |name: &str, node: &str| {
+        let pod = json!({"metadata": {"name": name}, "spec": {"nodeName": node, "containers": [{"name": "a", "image": "b"}]}});
+        version(&post(&handle, PODS, &pod).await.json())
+    };
+    let annotate = async |name: &str, value: String| {
+        let patch = json!({"metadata": {"annotations": {"a": value}}});
+        version(&testing::call(&handle, &UserInfo::apiserver(), Method::PATCH, &format!("{PODS}/{name}"), &patch).await.1)
+    };
+    let compact = async |revision: i64| {
+        let request = kontiki_proto::etcdserverpb::CompactionRequest { revision, ..Default::default() };
+        handle.server().options.kv.compact(request).await.unwrap();
+    };
+    let then = create("old", "quiet").await;
+    create("busy", "other").await;
+    let before_changes = annotate("busy", "first".into()).await;
+    let added = create("new", "quiet").await;
+    let modified = annotate("new", "changed".into()).await;
+    testing::send(&handle, Method::DELETE, &format!("{PODS}/old?gracePeriodSeconds=0"), &[], "").await;
+    for number in 0..CHANGES {
+        annotate("busy", format!("{number}{}", "x".repeat(200_000))).await;
+    }
+    handle.server().storage.catch_up().await.unwrap();
+    // A replay of all pods' changes would fail at the other node's compacted ones.
+    compact(before_changes).await;
+
+    let path = format!("/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={then}");
+    let mut watcher = watch_all(&handle, &path, "application/json").await;
+    let last = create("last", "quiet").await;
+    let mut versions = Vec::new();
+    for (kind, name) in [("ADDED", "new"), ("MODIFIED", "new"), ("MODIFIED", "old"), ("DELETED", "old"), ("ADDED", "last")] {
+        let event = watcher.next().await.unwrap();
+        assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!(kind), &json!(name)), "{event}");
+        versions.push(version(&event["object"]));
+    }
+    assert_eq!([versions[0], versions[1], versions[4]], [added, modified, last]);
+    assert!(versions.is_sorted_by(|one, next| one < next), "{versions:?}");
+
+    compact(modified).await;
+    let error = watch_all(&handle, &path, "application/json").await.next().await.unwrap();
+    assert_eq!((&error["type"], &error["object"]["code"]), (&json!("ERROR"), &json!(410)), "the node's own changes are gone");
+}
+
+#[tokio::test]
 async fn a_watch_from_a_version_that_a_restored_store_does_not_have_ends() {
     let handle = with_maps(&["a"]).await;
     let mut watcher = watch(&handle, "resourceVersion=1000000&timeoutSeconds=5", "application/json").await;

@@ -7,6 +7,7 @@
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>
 
 mod frames;
+mod history;
 pub mod limit;
 mod options;
 mod websocket;
@@ -20,7 +21,6 @@ use kontiki_api::{
     selector::{FieldSelector, LabelSelector},
     status::Status,
 };
-use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
@@ -29,7 +29,7 @@ use self::{
 };
 use super::encode;
 use crate::{
-    cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription, decode_object},
+    cache::{CachedObject, Change, Event, Interest, ResourceCache, Subscription},
     grpc::EventWriter,
     limits::{BOOKMARK_PERIOD, WATCH_BATCH, WATCH_QUEUE, watch_rest},
     negotiate::{self, Form},
@@ -38,8 +38,6 @@ use crate::{
     storage::{Storage, keys},
 };
 
-/// Message of a watch that begins before what history is left.
-const TOO_OLD: &str = "too old resource version";
 /// A last bookmark is sent this long before a watch ends, so that the next one begins near its end.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// How long a watch goes on after its definition has changed or gone: it has yet to tell of the objects that went just before.
@@ -137,16 +135,6 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
     Ok(response)
 }
 
-/// A watch that began at a version of which too little is left.
-fn too_old(version: i64, compacted: i64) -> Status {
-    Status::expired(format!("{TOO_OLD}: {version} ({compacted})"))
-}
-
-/// Whether compaction has taken what a changed or deleted object was before: whether this client knows it cannot be told.
-fn lacks_past(event: &mvccpb::Event) -> bool {
-    event.prev_kv.is_none() && event.kv.as_ref().is_some_and(|kv| kv.version != 1)
-}
-
 impl Watch {
     async fn follow(mut self, start: Start) -> Result<(), Ended> {
         let mut subscription = match start {
@@ -165,7 +153,7 @@ impl Watch {
                     self.follow_cache(&subscription).await?;
                     None
                 }
-                None => Some(self.follow_history().await?),
+                None => Some(Box::pin(self.catch_up()).await?),
             };
         }
     }
@@ -290,76 +278,6 @@ impl Watch {
 
     fn last_bookmark(&self) -> Instant {
         self.deadline.checked_sub(LAST_BOOKMARK).unwrap_or(self.deadline)
-    }
-
-    /// Sends changes out of the store's history, until the cache's window has the next one.
-    async fn follow_history(&mut self) -> Result<Subscription, Ended> {
-        let (key, range_end) = match &self.interest {
-            Interest::Object(key) => (key.as_str(), Bytes::new()),
-            _ => (self.prefix.as_str(), keys::range_end(&self.prefix)),
-        };
-        let request = pb::WatchCreateRequest {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            range_end,
-            start_revision: self.reached + 1,
-            // Where nothing happens any more the cache takes over all the same.
-            progress_notify: true,
-            prev_kv: true,
-            ..pb::WatchCreateRequest::default()
-        };
-        let Ok(mut events) = self.storage.kv.watch(request).await else {
-            return self.end_with(&Status::service_unavailable("the store is unavailable")).await;
-        };
-        loop {
-            let response = tokio::select! {
-                response = events.recv() => response.ok_or(Ended)?,
-                () = tokio::time::sleep_until(self.deadline) => return Err(Ended),
-                () = self.sender.closed() => return Err(Ended),
-            };
-            if response.canceled {
-                return self.end_with(&too_old(self.reached, response.compact_revision)).await;
-            }
-            for event in &response.events {
-                if lacks_past(event) {
-                    return self.end_with(&too_old(self.reached, event.kv.as_ref().map_or(0, |kv| kv.mod_revision))).await;
-                }
-                for pair in event.kv.iter().chain(&event.prev_kv) {
-                    self.storage.encryption.unlock(&pair.value).await;
-                }
-                match self.decode(event) {
-                    Ok(Some(event)) => self.write_event(&event).await?,
-                    Ok(None) => {}
-                    Err(why) => return self.end_with(&Status::internal_error(why)).await,
-                }
-            }
-            self.send().await?;
-            if let Some(header) = response.header.filter(|_| response.events.is_empty() && !response.created) {
-                self.reached = self.reached.max(header.revision);
-            }
-            self.known = self.reached;
-            if let Ok(subscription) = self.cache.subscribe(self.interest.clone(), self.reached) {
-                return Ok(subscription);
-            }
-        }
-    }
-
-    /// An event of the store's history; none where it names no object.
-    ///
-    /// # Errors
-    /// The object cannot be decrypted or decoded: who watches has to list, and is told why there too.
-    fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
-        let Some(pair) = &event.kv else { return Ok(None) };
-        let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
-        let object = |pair: &mvccpb::KeyValue| {
-            decode_object(&self.storage.encryption, self.resource.stored(), key, &pair.value, pair.mod_revision).map(Arc::new)
-        };
-        let before = event.prev_kv.as_ref().map(object).transpose()?;
-        let change = if event.r#type == mvccpb::event::EventType::Put as i32 {
-            Some(Change::Put(object(pair)?, before))
-        } else {
-            before.map(Change::Delete)
-        };
-        Ok(change.map(|change| Event { revision: pair.mod_revision, change }))
     }
 
     async fn write_event(&mut self, event: &Event) -> Result<(), Ended> {

@@ -1,0 +1,128 @@
+//! A log of which key changed at which revision, by node. It reaches further back than the window because it holds no objects.
+//!
+//! A node's watch of its pods is quiet, so its last resource version is often older than the window. When a server dies, all of
+//! its nodes resume at once, and without this log each would read every pod's changes from the store to find its own few.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{interest::Interest, labels::fingerprint, resource::Event};
+
+/// Covers the bookmark period and a client's longest reconnection backoff.
+const RETENTION: Duration = Duration::from_secs(150);
+/// About 30 MB, keys included.
+const ENTRIES_MAX: usize = 250_000;
+
+/// A key that changed at a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangedKey {
+    /// Revision of the change.
+    pub revision: i64,
+    /// Key in the store.
+    pub key: Arc<str>,
+}
+
+struct Entry {
+    /// Fingerprint of the node's name. A collision costs a read, because the watcher still applies its selectors.
+    node: u64,
+    changed: ChangedKey,
+    recorded: Instant,
+}
+
+/// The log of one resource.
+pub(super) struct NodeChanges {
+    /// Position of the node's name among the selectable fields.
+    field: usize,
+    entries: VecDeque<Entry>,
+    /// Every change after this revision is in the log.
+    since: i64,
+}
+
+impl NodeChanges {
+    pub(super) fn new(field: usize) -> Self {
+        Self { field, entries: VecDeque::new(), since: 0 }
+    }
+
+    /// Empties the log, which is complete again after `revision`.
+    pub(super) fn reset(&mut self, revision: i64) {
+        (self.entries, self.since) = (VecDeque::new(), revision);
+    }
+
+    /// Records an event for the object's node before and after it. Objects without a node are left out.
+    pub(super) fn record(&mut self, event: &Event, now: Instant) {
+        let (after, before) = event.change.states();
+        let before =
+            before.filter(|before| after.is_none_or(|after| after.fields.get(self.field) != before.fields.get(self.field)));
+        for object in after.into_iter().chain(before) {
+            let Some(node) = object.fields.get(self.field).filter(|node| !node.is_empty()) else { continue };
+            let changed = ChangedKey { revision: event.revision, key: Arc::clone(&object.key) };
+            self.entries.push_back(Entry { node: fingerprint(&[node]), changed, recorded: now });
+        }
+        self.drop_oldest(self.entries.len().saturating_sub(ENTRIES_MAX));
+    }
+
+    /// Drops the entries that are older than the retention period.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.drop_oldest(self.entries.partition_point(|entry| now.duration_since(entry.recorded) >= RETENTION));
+        self.entries.shrink_to(2 * self.entries.len());
+    }
+
+    fn drop_oldest(&mut self, count: usize) {
+        if let Some(newest) = self.entries.drain(..count).next_back() {
+            self.since = newest.changed.revision;
+        }
+    }
+
+    /// The changes after `revision`, in order. `None` if `interest` is not one node, or the log does not reach back that far.
+    pub(super) fn after(&self, interest: &Interest, revision: i64) -> Option<Vec<ChangedKey>> {
+        let node = match interest {
+            Interest::Field(field, node) if *field == self.field && !node.is_empty() => fingerprint(&[node]),
+            _ => return None,
+        };
+        if revision < self.since {
+            return None;
+        }
+        let first = self.entries.partition_point(|entry| entry.changed.revision <= revision);
+        let of_node = self.entries.range(first..).filter(|entry| entry.node == node);
+        let mut changes: Vec<_> = of_node.map(|entry| entry.changed.clone()).collect();
+        // An object that moves between two nodes with the same fingerprint is recorded twice.
+        changes.dedup();
+        Some(changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use kontiki_api::{registry, resources::PODS};
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        cache::{Change, decode_object, snapshot::node_field},
+        encryption::Encryption,
+    };
+
+    #[test]
+    fn the_log_declines_what_it_does_not_cover() {
+        let pods = registry::of(&PODS).unwrap();
+        let field = node_field(pods).unwrap();
+        let (mut log, start) = (NodeChanges::new(field), Instant::now());
+        for (revision, recorded) in [(5, start), (6, start + RETENTION)] {
+            let stored = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n"}}).to_string().into();
+            let pod = decode_object(&Encryption::default(), pods, "/registry/pods/a/p", &stored, revision).unwrap();
+            log.record(&Event { revision, change: Change::Put(Arc::new(pod), None) }, recorded);
+        }
+        let count =
+            |log: &NodeChanges, node: &str, revision| Some(log.after(&Interest::Field(field, node.into()), revision)?.len());
+        assert_eq!([count(&log, "n", 4), count(&log, "other", 4), count(&log, "", 4)], [Some(2), Some(0), None]);
+        assert_eq!(log.after(&Interest::Field(field + 1, "n".into()), 4), None);
+        log.expire(start + RETENTION);
+        assert_eq!([count(&log, "n", 4), count(&log, "n", 5)], [None, Some(1)]);
+        log.reset(9);
+        assert_eq!([count(&log, "n", 8), count(&log, "n", 9)], [None, Some(0)]);
+    }
+}
