@@ -35,8 +35,10 @@ struct Pod {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Metadata {
     name: String,
+    resource_version: String,
 }
 
 #[tokio::main]
@@ -68,7 +70,7 @@ async fn create_node(client: &Client, number: usize) -> Result<()> {
 }
 
 async fn measure(client: &Client, pods: usize) -> Result<()> {
-    let params = WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
+    let mut params = WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
     let mut watch = client.watch(PODS, NAMESPACE, &params).await?;
     let (cpu, began) = (ServerCpu::sample()?, Instant::now());
     let sent = Mutex::new(vec![began; pods]);
@@ -83,8 +85,14 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
         while times.len() < pods {
             let event = tokio::time::timeout(STALL_TIMEOUT, watch.next()).await;
             let event = event.with_context(|| format!("scheduling stalled at {} of {pods} pods", times.len()))??;
-            if let WatchEvent::Added(object) = event.context("the server ended the watch")? {
-                let name = serde_json::from_slice::<Pod>(&object)?.metadata.name;
+            // kube-apiserver ends a watch that falls behind.
+            let Some(event) = event else {
+                watch = client.watch(PODS, NAMESPACE, &params).await.context("resume the watch")?;
+                continue;
+            };
+            if let WatchEvent::Added(object) = event {
+                let Metadata { name, resource_version } = serde_json::from_slice::<Pod>(&object)?.metadata;
+                params.resource_version = resource_version;
                 let number = name.strip_prefix("pod-").and_then(|number| number.parse::<usize>().ok());
                 let time = number.and_then(|number| sent.lock().get(number).map(Instant::elapsed));
                 times.push(time.with_context(|| format!("the pod {name} is not from this run"))?);
