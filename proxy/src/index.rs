@@ -18,7 +18,7 @@ pub type Key = (String, String);
 pub struct Index {
     services: HashMap<Key, Arc<Service>>,
     slices: HashMap<Key, BTreeMap<String, Arc<Slice>>>,
-    addresses: HashMap<IpAddr, BTreeSet<Key>>,
+    addresses: BTreeSet<(IpAddr, Key)>,
     namespaces: HashMap<String, usize>,
     is_complete: bool,
 }
@@ -76,7 +76,7 @@ impl Index {
     }
 
     fn add_address(&mut self, address: IpAddr, key: &Key) {
-        self.addresses.entry(address).or_default().insert(key.clone());
+        self.addresses.insert((address, key.clone()));
     }
 
     /// Forgets an address if the Service has it no more.
@@ -86,14 +86,8 @@ impl Index {
             let endpoints = self.slices_of(key).flat_map(|slice| &slice.endpoints);
             endpoints.filter_map(|endpoint| endpoint.address()).any(|other| other == address)
         };
-        if own || of_endpoint() {
-            return;
-        }
-        if let Some(keys) = self.addresses.get_mut(&address) {
-            keys.remove(key);
-            if keys.is_empty() {
-                self.addresses.remove(&address);
-            }
+        if !own && !of_endpoint() {
+            self.addresses.remove(&(address, key.clone()));
         }
     }
 
@@ -126,7 +120,8 @@ impl Index {
 
     /// Services that have an address themselves or among their endpoints.
     pub fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
-        self.addresses.get(&address).into_iter().flatten().filter_map(|key| self.services.get(key))
+        let entries = self.addresses.range((address, Key::default())..).take_while(move |(other, _)| *other == address);
+        entries.filter_map(|(_, key)| self.services.get(key))
     }
 
     /// Whether a namespace has any Service.

@@ -98,8 +98,10 @@ pub struct State {
     fragments: HashMap<Key, Fragment>,
     chains: HashMap<String, Shared>,
     sets: HashMap<String, usize>,
-    elements: HashMap<Element, BTreeMap<(Precedence, Key), Option<String>>>,
-    frontends: HashMap<Frontend, BTreeSet<(Precedence, Key)>>,
+    /// All claims, with each element's strongest first. Most have one claim, and a tree for each would cost a kilobyte.
+    elements: BTreeMap<(Element, Precedence, Key), Option<String>>,
+    /// All claims on frontends, in the same order.
+    frontends: BTreeSet<(Frontend, Precedence, Key)>,
 }
 
 impl State {
@@ -111,8 +113,8 @@ impl State {
             fragments: HashMap::new(),
             chains: HashMap::new(),
             sets: HashMap::new(),
-            elements: HashMap::new(),
-            frontends: HashMap::new(),
+            elements: BTreeMap::new(),
+            frontends: BTreeSet::new(),
         }
     }
 
@@ -149,7 +151,8 @@ impl State {
     #[must_use]
     pub fn targets(&self, frontends: &BTreeSet<Frontend>) -> Frontends {
         let of = |frontend: &Frontend| {
-            let (_, owner) = self.frontends.get(frontend)?.first()?;
+            let strongest = self.frontends.range((*frontend, Precedence::Own, Key::default())..).next();
+            let (_, _, owner) = strongest.filter(|(claimed, ..)| claimed == frontend)?;
             Some((*frontend, self.fragments.get(owner)?.targets.get(frontend)?.clone()))
         };
         frontends.iter().filter_map(of).collect()
@@ -183,7 +186,7 @@ impl State {
             self.keep(key, fragment);
         }
         for (element, before) in touched {
-            let after = self.elements.get(&element).and_then(|owners| owners.values().next().cloned());
+            let after = self.strongest_claim(&element).cloned();
             script.element(element, before, after);
         }
         for name in chains {
@@ -199,6 +202,12 @@ impl State {
             }
         }
         script.text()
+    }
+
+    /// The value of the strongest claim on an element; `None` if it is unclaimed.
+    fn strongest_claim(&self, element: &Element) -> Option<&Option<String>> {
+        let ((claimed, ..), value) = self.elements.range((element.clone(), Precedence::Own, Key::default())..).next()?;
+        (claimed == element).then_some(value)
     }
 
     fn keep(&mut self, key: Key, fragment: Fragment) {
@@ -231,43 +240,42 @@ impl State {
     fn claim(&mut self, key: &Key, before: &Fragment, after: &Fragment, touched: &mut BTreeMap<Element, Option<Option<String>>>) {
         let changed = before.elements.keys().chain(after.elements.keys()).collect::<BTreeSet<_>>().into_iter();
         for element in changed.filter(|element| before.wish(element) != after.wish(element)) {
-            let owners = self.elements.entry(element.clone()).or_default();
-            touched.entry(element.clone()).or_insert_with(|| owners.values().next().cloned());
+            touched.entry(element.clone()).or_insert_with(|| self.strongest_claim(element).cloned());
             if let Some((right, _)) = before.wish(element) {
-                owners.remove(&(right, key.clone()));
+                self.elements.remove(&(element.clone(), right, key.clone()));
             }
             if let Some((right, value)) = after.wish(element) {
-                owners.insert((right, key.clone()), value.clone());
-            }
-            if owners.is_empty() {
-                self.elements.remove(element);
+                self.elements.insert((element.clone(), right, key.clone()), value.clone());
             }
         }
     }
 
     fn claim_frontends(&mut self, key: &Key, before: &Fragment, after: &Fragment) {
         for (frontend, right) in before.claims() {
-            if let Some(owners) = self.frontends.get_mut(frontend) {
-                owners.remove(&(right, key.clone()));
-            }
+            self.frontends.remove(&(*frontend, right, key.clone()));
         }
-        for (frontend, right) in after.claims() {
-            self.frontends.entry(*frontend).or_default().insert((right, key.clone()));
-        }
-        for frontend in before.targets.keys() {
-            if self.frontends.get(frontend).is_some_and(BTreeSet::is_empty) {
-                self.frontends.remove(frontend);
-            }
-        }
+        self.frontends.extend(after.claims().map(|(frontend, right)| (*frontend, right, key.clone())));
     }
 
     /// The script that makes the table anew, whatever was there: its maps and hooks, and everything that this holds.
     #[must_use]
     pub fn whole(&self, base: &str) -> String {
         let table = &self.table;
-        let mut fresh = Self::new(table);
-        let fragments = self.fragments.iter().map(|(key, fragment)| (key.clone(), fragment.clone())).collect();
-        format!("add table {table}\ndelete table {table}\ntable {table} {{\n{base}}}\n{}", fresh.change(fragments))
+        let mut script = Script::new(table);
+        for (name, chain) in &self.chains {
+            script.add_chain(name);
+            script.rules(name, false, &chain.body);
+        }
+        for (name, definition) in self.fragments.values().flat_map(|fragment| &fragment.sets) {
+            script.set(name, definition);
+        }
+        let mut previous = None;
+        for ((element, ..), value) in &self.elements {
+            if previous.replace(element) != Some(element) {
+                script.element(element.clone(), None, Some(value.clone()));
+            }
+        }
+        format!("add table {table}\ndelete table {table}\ntable {table} {{\n{base}}}\n{}", script.text())
     }
 }
 
