@@ -131,6 +131,7 @@ pub struct Cluster {
     /// Budgets, by namespace and name.
     pub budgets: BTreeMap<(String, String), Arc<DisruptionBudget>>,
     workloads: Workloads,
+    workloads_generation: u64,
     surroundings: Generations,
 }
 
@@ -347,9 +348,12 @@ impl Cluster {
             Some(workload) => of_namespace.insert(name.to_owned(), workload),
             None => of_namespace.remove(name),
         };
-        if before != after {
-            self.touch();
-        }
+        self.workloads_generation += u64::from(before != after);
+    }
+
+    /// Increases when a workload's selector changes, which affects only the default spread constraints of its pods.
+    pub fn workloads_generation(&self) -> u64 {
+        self.workloads_generation
     }
 
     /// Workloads of a kind in a namespace.

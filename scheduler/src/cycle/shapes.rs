@@ -5,7 +5,10 @@ use std::{collections::HashMap, sync::Arc};
 use crate::{
     cluster::{Cluster, Generations, NodeInfo},
     model::{Pod, pod::Shape as Key},
-    plugins::local::{Local, PodContext},
+    plugins::{
+        local::{Local, PodContext},
+        pod_topology_spread,
+    },
 };
 
 /// Shapes that are remembered; the one that was not needed for longest goes first.
@@ -23,6 +26,7 @@ pub struct Shape {
     /// A pod of the shape amid its surroundings.
     pub subject: PodContext,
     surroundings: Generations,
+    workloads_generation: u64,
     used: u64,
     locals: Vec<Local>,
 }
@@ -32,7 +36,8 @@ impl Shapes {
     pub fn of(&mut self, pod: &Arc<Pod>, cluster: &Cluster) -> &mut Shape {
         self.clock += 1;
         let surroundings = cluster.surroundings(pod);
-        let stale = self.known.get(&pod.shape).is_none_or(|shape| shape.surroundings != surroundings);
+        let stale =
+            self.known.get(&pod.shape).is_none_or(|shape| shape.surroundings != surroundings || shape.has_stale_spread(cluster));
         if stale {
             if self.known.len() >= SHAPES_MAX
                 && let Some(oldest) = self.known.iter().min_by_key(|(_, shape)| shape.used).map(|(key, _)| *key)
@@ -44,10 +49,11 @@ impl Shapes {
         let shape = self.known.entry(pod.shape).or_insert_with(|| Shape {
             subject: PodContext::new(Arc::clone(pod), cluster),
             surroundings,
+            workloads_generation: 0,
             used: 0,
             locals: Vec::new(),
         });
-        shape.used = self.clock;
+        (shape.used, shape.workloads_generation) = (self.clock, cluster.workloads_generation());
         if shape.locals.len() < cluster.slots() {
             shape.locals.resize_with(cluster.slots(), Local::default);
         }
@@ -56,6 +62,12 @@ impl Shapes {
 }
 
 impl Shape {
+    /// Whether a changed workload selects these pods. Most do not, and discarding a shape means checking every node again.
+    fn has_stale_spread(&self, cluster: &Cluster) -> bool {
+        self.workloads_generation != cluster.workloads_generation()
+            && pod_topology_spread::wishes(&self.subject.pod, cluster).0 != self.subject.soft
+    }
+
     /// Looks at a node again if it has changed.
     pub fn refresh(&mut self, slot: usize, info: &NodeInfo, cluster: &Cluster) {
         if self.locals[slot].generation != info.generation {

@@ -300,6 +300,22 @@ fn replicas_spread_over_nodes() {
 }
 
 #[test]
+fn a_new_service_spreads_pods_of_a_shape_that_is_already_cached() {
+    let mut all = cluster([node("large", json!({"cpu": "64"}), json!({})), node("small", json!({}), json!({}))]);
+    let replica = |name: &str| pod(name, json!({"cpu": "500m"}), json!({"labels": {"app": "x"}}));
+    ["1", "2", "3"].into_iter().for_each(|name| all.place(replica(name), "large"));
+    let mut scheduler = Scheduler::default();
+    let mut chosen = |all: &Cluster| match scheduler.decide(&replica("4"), all, &mut |_, _| {}) {
+        Decision::Node { name, .. } => name,
+        Decision::Refused(refused) => refused.message,
+    };
+    assert_eq!(chosen(&all), "large");
+    let service = json!({"metadata": {"name": "x", "namespace": "n"}, "spec": {"selector": {"app": "x"}}});
+    all.set_workload("Service", "n", "x", Some(Arc::new(serde_json::from_value(service).unwrap())));
+    assert_eq!(chosen(&all), "small");
+}
+
+#[test]
 fn the_least_important_go_for_the_more_important() {
     let mut all = plain(&["a", "b"]);
     let victim = |name: &str, cpu: &str, priority: i64| {
