@@ -3,11 +3,18 @@
 //! A stored CRD becomes a [`Definition`] with one [`Version`] for each version. A cluster may have hundreds of CRDs of which few
 //! are in use at a time, so schemas are parsed and rules are compiled on first use.
 
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    io::Read,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
+use flate2::{
+    Compression,
+    bufread::{DeflateDecoder, DeflateEncoder},
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -81,8 +88,8 @@ pub struct Version {
     pub storage: bool,
     /// What a use of it is told, where it is deprecated.
     pub deprecation_warning: Option<String>,
-    /// The schema as it was written; empty for old definitions without one.
-    written_schema: Box<str>,
+    /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for old definitions without one.
+    written_schema: Box<[u8]>,
     /// Whether the definition is an old one that keeps fields which its schema does not know.
     pub is_open: bool,
     schema: OnceLock<Option<Schema>>,
@@ -239,12 +246,23 @@ fn pointer(path: &str) -> String {
     if path.is_empty() { String::new() } else { format!("/{}", path.replace('.', "/")) }
 }
 
+fn compress(schema: &Value) -> Box<[u8]> {
+    read_all(DeflateEncoder::new(schema.to_string().as_bytes(), Compression::fast())).into()
+}
+
+fn read_all(mut reader: impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // The source is in memory, and this process compressed it.
+    let _ = reader.read_to_end(&mut bytes);
+    bytes
+}
+
 impl Version {
     /// The schema as it was written; null where there is none.
     #[must_use]
     pub fn written_schema(&self) -> Value {
-        // It was a value, and is one again.
-        serde_json::from_str(&self.written_schema).unwrap_or_default()
+        let json = read_all(DeflateDecoder::new(&*self.written_schema));
+        serde_json::from_slice(&json).unwrap_or_default()
     }
 
     /// The schema; `None` for old definitions without one.
@@ -305,7 +323,7 @@ impl Version {
             served: version["served"] == true,
             storage: version["storage"] == true,
             deprecation_warning: (version["deprecated"] == true).then(|| told.unwrap_or_else(usual)),
-            written_schema: schema.map(Value::to_string).unwrap_or_default().into(),
+            written_schema: schema.map(compress).unwrap_or_default(),
             is_open: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
             rules: OnceLock::new(),
