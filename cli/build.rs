@@ -19,7 +19,7 @@ fn main() {
 /// Builds the shim with a nested Cargo, as `cargo install` needs it. The outer Cargo has locked its own directories.
 fn build_shim(target_dir: &Path) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    println!("cargo::rerun-if-changed={}", root.join("shim").display());
+    println!("cargo::rerun-if-changed={}", root.join("kubelet/shim").display());
     let target = env::var("TARGET").expect("Cargo sets TARGET");
     let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--package", "kontiki-shim", "--profile", "shim", "--locked", "--target", &target, "--target-dir"])

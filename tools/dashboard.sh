@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Works on the dashboard's front end with the npm packages of its lock file, which it installs when that file has changed.
 #   install     only installs them
-#   build       formats the sources and writes the bundle to dashboard/web/dist
+#   build       formats the sources and writes the bundle to cli/dashboard/web/dist
 #   lint        runs the linter and the type checker, and fails if the bundle is stale
 #   test ARGS   runs the browser test; chaos-tests/tests/local_cluster/dashboard.rs supplies its cluster
 set -euo pipefail
-cd "$(dirname "$0")/../dashboard/web"
+cd "$(dirname "$0")/../cli/dashboard/web"
 
 if ! node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)' 2>/dev/null; then
   echo "the dashboard's lint and test need Node.js 20 or later: https://nodejs.org" >&2
@@ -23,13 +23,13 @@ case ${1:-} in
   install) ;;
   build)
     biome check --write
-    node build.js dist ../../deny.toml
+    node build.js dist ../../../deny.toml
     ;;
   lint)
     biome ci --error-on-warnings
     tsc
-    node build.js "$scratch" ../../deny.toml
-    diff -rq "$scratch" dist >&2 || { echo "dashboard/web/dist is stale; run \`make dashboard\`" >&2; exit 1; }
+    node build.js "$scratch" ../../../deny.toml
+    diff -rq "$scratch" dist >&2 || { echo "cli/dashboard/web/dist is stale; run \`make dashboard\`" >&2; exit 1; }
     ;;
   test)
     esbuild --log-level=warning test/browser.ts --bundle --platform=node --packages=external --outfile="$scratch/browser.cjs"

@@ -28,12 +28,12 @@ fill_prefix() {
   mkdir -p "$1"/{bin,lib/systemd/system,share/doc/kontiki}
   ln "$work/kontiki" "$1/bin/kontiki"
   for role in server agent; do
-    sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/node/src/install/kontiki.service" \
+    sed "s|@ROLE@|$role|g; s|@PROGRAM@|$2/bin/kontiki|g" "$root/deploy/node/src/install/kontiki.service" \
       >"$1/lib/systemd/system/kontiki-$role.service"
   done
   install -m 644 "$root/README.md" "$1/share/doc/kontiki/"
   install -m 644 "$root/LICENSE" "$1/share/doc/kontiki/copyright"
-  install -m 644 "$root/dashboard/web/dist/licenses.txt" "$1/share/doc/kontiki/dashboard-licenses.txt"
+  install -m 644 "$root/cli/dashboard/web/dist/licenses.txt" "$1/share/doc/kontiki/dashboard-licenses.txt"
 }
 
 # completion SHELL FILE

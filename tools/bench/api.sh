@@ -2,8 +2,8 @@
 # KUBE_APISERVER is the peer's binary, else the one on the PATH, else conda-forge's (x86-64 only).
 # Without one the rows have our figures alone. The peer's CPU time is that of kube-apiserver and etcd together; Kontiki's includes its
 # store, scheduler and controllers. It is sampled around the timed requests only.
-# WORKS names what is measured, as load/src/bin/api_load/main.rs does; CROWDED what is measured then, in a server that has
-# what a large cluster gathers (load/src/bin/api_load/crowd.rs), and begins with a work that gathers it.
+# WORKS names what is measured, as tools/load/src/bin/api_load/main.rs does; CROWDED what is measured then, in a server that has
+# what a large cluster gathers (tools/load/src/bin/api_load/crowd.rs), and begins with a work that gathers it.
 api_works=${WORKS-create get patch list gzip watch $(echo pod-{create,get,patch,apply,list,table,metadata,watch} custom-{create,get,patch,list,watch})} api_port=26443
 crowded_works=${CROWDED-$(echo crowd-{named,labelled,node,page,discovery,openapi-v3,openapi-v2}) create pod-create custom-create}
 

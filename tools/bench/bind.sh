@@ -1,6 +1,6 @@
 # Create to bound, against kube-apiserver, etcd and kube-scheduler. Sourced by tools/bench.sh after tools/bench/api.sh.
 # BIND_PODS (5,000) pods are scheduled on BIND_NODES (1,000) Node objects, in a new cluster for each round: see
-# load/src/bin/bind_load.rs. Kontiki's controllers run meanwhile, and the peer has none. KUBE_SCHEDULER overrides the fetched peer.
+# tools/load/src/bin/bind_load.rs. Kontiki's controllers run meanwhile, and the peer has none. KUBE_SCHEDULER overrides the fetched peer.
 # shellcheck shell=bash disable=SC2154,SC2034
 bind_nodes=${BIND_NODES:-1000} bind_pods=${BIND_PODS:-5000}
 

@@ -1,5 +1,5 @@
 # gRPC against REST on the same server, and the command line against kubectl. Sourced by tools/bench.sh after tools/bench/api.sh.
-# GRPC_WORKS names the workloads, as load/src/bin/api_load/main.rs does, without the prefix grpc-.
+# GRPC_WORKS names the workloads, as tools/load/src/bin/api_load/main.rs does, without the prefix grpc-.
 grpc_works=${GRPC_WORKS-create get watch} listed_pods=50 get_runs=21 applied_objects=1000
 # Google Cloud's kubectl is a dispatcher that queries the server before it runs a kubectl.1.N beside it. Measure the newest of those.
 kubectl_program=$(readlink -f "$(command -v kubectl)" || true)

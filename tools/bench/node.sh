@@ -7,7 +7,7 @@
 #           with 100 queries in flight. CoreDNS has the kubernetes and cache plugins, with a TTL of 30 s.
 # services: with SERVICES (10,000) Services of two endpoints each, the time from the process's start until a Service works, and from
 #           each of CHANGES (20) patches of an EndpointSlice until a connection reaches the new endpoint
-#           (load/src/bin/service_load.rs). CPU time includes `nft`. The agent's figures include its kubelet and DNS server.
+#           (tools/load/src/bin/service_load.rs). CPU time includes `nft`. The agent's figures include its kubelet and DNS server.
 #
 # COREDNS, KUBE_PROXY and DNSPERF override the programs that tools/bench/peers.sh fetches.
 # usage: tools/bench/node.sh KONTIKI SERVICE_LOAD dns|services

@@ -7,7 +7,7 @@ use prometheus_client::{
 };
 
 /// Name, stage, and whether it is open: what nodes declare that they can (`kontiki_api::kinds::pod::features`) and who
-/// asks for it, and gates whose fields are dropped (`closed` in `api/src/schema`).
+/// asks for it, and gates whose fields are dropped (`closed` in `lib/api/src/schema`).
 const GATES: [(&str, &str, bool); 8] = [
     ("ContainerStopSignals", "ALPHA", false),
     ("CoordinatedLeaderElection", "BETA", false),

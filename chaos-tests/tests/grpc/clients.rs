@@ -119,8 +119,8 @@ fn examples_and_python_tests(host: &Host) -> Result<()> {
 
     grpcurl_example(&workstation).and_then(|()| ensure_deleted()).context("grpcurl")?;
 
-    let source = fs::read_to_string(repository("client/examples/deployment.rs"))?;
-    ensure!(documented("Rust", "rust")? == [source], "docs/grpc.md differs from client/examples/deployment.rs");
+    let source = fs::read_to_string(repository("clients/rust/examples/deployment.rs"))?;
+    ensure!(documented("Rust", "rust")? == [source], "docs/grpc.md differs from clients/rust/examples/deployment.rs");
     let (rust, python) = (rust_example("deployment")?, documented("Python", "python")?.concat());
     for example in [&[&*rust.to_string_lossy()][..], &["python3", "-c", &python]] {
         let output = workstation.run(example).context(example[0].to_owned())?;

@@ -1,4 +1,4 @@
-//! `kontiki dashboard`: the refusals of its server, and its page in Chromium, which `dashboard/web/test/browser.ts` drives.
+//! `kontiki dashboard`: the refusals of its server, and its page in Chromium, which `cli/dashboard/web/test/browser.ts` drives.
 
 use std::{
     fs,

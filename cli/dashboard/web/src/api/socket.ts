@@ -1,4 +1,4 @@
-// The page's one WebSocket. dashboard/src/socket.rs describes the protocol, and request.rs the requests.
+// The page's one WebSocket. cli/dashboard/src/socket.rs describes the protocol, and request.rs the requests.
 
 export interface WorkloadReference {
   resource: string;
