@@ -6,6 +6,7 @@ mod flags;
 mod options;
 
 use anyhow::{Context, Result, ensure};
+use kontiki_deploy::local::node_init::OUTPUT_IS_LOG;
 use kontiki_deploy::output;
 use kontiki_node::{
     cluster::{
@@ -153,10 +154,10 @@ async fn run_in_cluster(
 }
 
 fn print_join_commands(created: &Created) {
-    // More users can read the journal than the server's keys, which a server token would give them.
-    let is_journal = std::env::var_os("JOURNAL_STREAM").is_some();
+    // More users can read a log than the server's keys, which a server token would give them.
+    let is_log = ["JOURNAL_STREAM", OUTPUT_IS_LOG].iter().any(|name| std::env::var_os(name).is_some());
     let command = |role: &str, token: &cluster::token::Token| {
-        let token = if is_journal { format!("TOKEN   # from: kontiki token create --role {role}") } else { token.to_string() };
+        let token = if is_log { format!("TOKEN   # from: kontiki token create --role {role}") } else { token.to_string() };
         format!("  kontiki {role} --join {} --token {token}", created.url)
     };
     let text = format!(

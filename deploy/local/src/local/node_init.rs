@@ -44,6 +44,8 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
 /// Variables that would contradict a node's settings. `kontiki up` reads the first as its number of servers.
 const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
+/// An environment variable of a node's processes. It marks their output as a log file, which must not receive a secret.
+pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
 /// The process that has the pods.
 const AGENT: &str = "agent";
 /// The additional processes of a node that runs containerd.
@@ -244,6 +246,7 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
         .args(cgroup_root.iter().filter(|_| name == AGENT).map(|root| format!("--cgroup-root={root}")))
         // It names a directory of the host.
         .env_remove("TMPDIR")
+        .env(OUTPUT_IS_LOG, "1")
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(log)
