@@ -68,7 +68,7 @@ fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
     loop {
         let (left, right) = (one.fill_buf()?, other.fill_buf()?);
         let common = left.len().min(right.len());
-        if left.iter().zip(right).any(|(left, right)| left != right) {
+        if left[..common] != right[..common] {
             return Ok(false);
         }
         if common == 0 {
