@@ -1,4 +1,5 @@
 //! Makes the binary self-contained: embeds the shim executable and links the C++ runtime statically.
+//! Also records the commit for `kontiki --version`.
 
 use std::{
     env, fs,
@@ -14,6 +15,25 @@ fn main() {
     println!("cargo::rerun-if-changed={}", shim.display());
     println!("cargo::rustc-env=KONTIKI_SHIM_FILE={}", shim.display());
     link_libstdcxx_statically(&out_dir.join("lib"));
+    let commit = commit().unwrap_or_else(|| "unknown".to_owned());
+    println!("cargo::rustc-env=KONTIKI_VERSION_TEXT={} (commit {commit})", env!("CARGO_PKG_VERSION"));
+}
+
+/// The checked-out commit, or `None` in a source archive.
+fn commit() -> Option<String> {
+    let rev_parse = |arguments: &[&str]| {
+        // With an explicit directory, git ignores enclosing repositories and accepts another user's checkout, as under sudo.
+        let output = Command::new("git").args(["--git-dir=../.git", "rev-parse"]).args(arguments).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let branch = rev_parse(&["--symbolic-full-name", "HEAD"])?;
+    for name in ["HEAD", "logs/HEAD", &branch] {
+        // A missing file would rerun this script in every build.
+        if let Some(file) = rev_parse(&["--git-path", name]).filter(|file| Path::new(file).exists()) {
+            println!("cargo::rerun-if-changed={file}");
+        }
+    }
+    rev_parse(&["--short=8", "HEAD"])
 }
 
 /// Builds the shim with a nested Cargo, as `cargo install` needs it. The outer Cargo has locked its own directories.

@@ -25,7 +25,7 @@ use crate::commands::{
 
 /// Kubernetes on Raft: one binary that is a whole highly available cluster.
 #[derive(Parser)]
-#[command(name = "kontiki", version, args_override_self = true)]
+#[command(name = "kontiki", version = env!("KONTIKI_VERSION_TEXT"), args_override_self = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -17,6 +17,8 @@ done
 if [ -n "$position" ] && [ -n "$is_optimized" ] && [ "$crate" != build_script_build ]; then
   version=$CARGO_PKG_VERSION_MAJOR
   [ "$version" != 0 ] || version=0.$CARGO_PKG_VERSION_MINOR
+  # Kontiki's own crates keep their names from release to release.
+  [[ $crate != kontiki* ]] || version=0.1
   recorded=$(awk -v key="$crate-$version" '$1 == key {print $2}' "$(dirname "$0")/crates.txt")
   arguments[position]=metadata=${recorded:-$crate-$version}
 fi
