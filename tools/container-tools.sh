@@ -5,7 +5,7 @@
 set -euo pipefail
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 packages=(containerd runc crun containernetworking-plugins libyajl2)
-directory=$cache/container-tools-$(sha256sum "${BASH_SOURCE[0]}" | cut -c1-12)
+directory=$cache/container-tools-$(sha256sum <"${BASH_SOURCE[0]}" | cut -c1-12)
 mkdir -p "$cache"
 # Test programs run in parallel; only the first one downloads.
 exec 9>"$directory.lock"

@@ -5,6 +5,7 @@
 #   lint        runs the linter and the type checker, and fails if the bundle is stale
 #   test ARGS   runs the browser test; chaos-tests/tests/local_cluster/dashboard.rs supplies its cluster
 set -euo pipefail
+PATH=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}/tools/bin:$PATH
 cd "$(dirname "$0")/../cli/dashboard/web"
 
 if ! node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)' 2>/dev/null; then

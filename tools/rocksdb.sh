@@ -28,7 +28,7 @@ if [ ! -f "$folder/librocksdb.a" ]; then
   trap 'rm -rf "$work"' EXIT
   mkdir -p "$work/src"
   # The crate's own sources and flags, with another list of files.
-  manifest=$(cd "$here" && cargo metadata --format-version 1 --locked | grep -o '"[^"]*/librocksdb-sys-[^"/]*/Cargo.toml"' | head -n 1 | tr -d '"')
+  manifest=$(cd "$here" && cargo metadata --quiet --format-version 1 --locked | grep -o '"[^"]*/librocksdb-sys-[^"/]*/Cargo.toml"' | head -n 1 | tr -d '"')
   cp -r "$(dirname "$manifest")" "$work/sys"
   grep . "$work/sys/rocksdb_lib_sources.txt" | grep -v build_version | sed 's/.*/#include "&"/' | split --lines 22 --additional-suffix .cc - "$work/sys/rocksdb/together-"
   (cd "$work/sys/rocksdb" && ls together-*) >"$work/sys/rocksdb_lib_sources.txt"

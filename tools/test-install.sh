@@ -6,7 +6,7 @@
 # RocksDB is compiled too, as it is for a user, unless ROCKSDB_LIB_DIR names a build of it.
 set -euo pipefail
 root=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
-[ "$(id -u)" = 0 ] || { echo "this test runs a cluster, which needs root" >&2 && exit 1; }
+unshare --net true || { echo "this test runs a cluster, which needs root" >&2 && exit 77; }
 files=$("$root/tools/test-files.sh")
 work=$(mktemp -d)
 export KONTIKI_STATE=$work/state KUBECONFIG=$work/kubeconfig
@@ -32,7 +32,7 @@ unshare --net bash -ec '
   ip link set lo up
   "$1" up --name "$2" --servers 1 --agents 0
   "$1" image import --name "$2" --tag nginx:1.21 "$3/nginx.tar"
-  kubectl apply -f "$4/examples/nginx.yaml"
-  kubectl rollout status deployment/nginx --timeout=180s
+  "$1" apply -f "$4/examples/nginx.yaml"
+  "$1" rollout status deployment/nginx --timeout=180s
 ' bash "$kontiki" "$name" "$files" "$root"
 echo passed

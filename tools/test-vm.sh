@@ -4,6 +4,7 @@
 set -euo pipefail
 shopt -s inherit_errexit
 tools=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
+PATH=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}/tools/bin:$PATH
 
 usage() {
   cat <<'TEXT'
@@ -20,12 +21,10 @@ usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
 TEXT
 }
 
-# skip REASON: a failure in CI, and in the full form, which only runs on request.
+# skip REASON: tools/test counts this exit status as a skip.
 skip() {
   echo "the virtual machine test cannot run: $1" >&2
-  [ "$scenario" = short ] && [ -z "${CI:-}" ] || exit 1
-  echo "skipped" >&2
-  exit 0
+  exit 77
 }
 
 # The path of a new user, from `up` to `down`.
@@ -150,7 +149,7 @@ up_flags=("${@:2}")
 
 # The script runs itself again as PID 1 of new namespaces. The test reaches no other network, and none of its processes outlives it.
 if [ -z "${KONTIKI_VM_WORK:-}" ]; then
-  [ "$(id -u)" = 0 ] || skip "it needs root"
+  unshare --net true || skip "it needs root with permission to create namespaces"
   [ "$(uname -m)" = x86_64 ] || skip "it needs an x86-64 machine"
   [ -c /dev/net/tun ] || skip "it needs /dev/net/tun"
   for program in qemu-system-x86_64 mmdebstrap mke2fs dnsmasq ssh kubectl; do

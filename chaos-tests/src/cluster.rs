@@ -8,25 +8,13 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// What a cluster is called and where it answers: another one on each machine that tests twice at a time.
+/// The name and the API port of a cluster.
 #[derive(Clone, Debug)]
 pub struct Place {
     /// Name.
     pub name: String,
     /// Port on 127.0.0.1.
     pub port: u16,
-}
-
-impl Place {
-    /// `KONTIKI_TEST_NAME` and `KONTIKI_TEST_PORT`, or these.
-    pub fn from_environment(name: &str, port: u16) -> Result<Self> {
-        let name = std::env::var("KONTIKI_TEST_NAME").unwrap_or_else(|_| name.to_owned());
-        let port = match std::env::var("KONTIKI_TEST_PORT") {
-            Ok(port) => port.parse().context("KONTIKI_TEST_PORT")?,
-            Err(_) => port,
-        };
-        Ok(Self { name, port })
-    }
 }
 
 /// How many nodes a cluster has.

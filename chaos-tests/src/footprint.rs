@@ -17,7 +17,7 @@ pub const ELEMENTS: &str = "elements of rules";
 /// Looks at every node.
 pub fn footprint(cluster: &Records) -> Result<Footprint> {
     let mut found = Footprint::new();
-    let machine = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let machine = std::fs::read_to_string("/proc/thread-self/mountinfo")?;
     for node in cluster.nodes() {
         let pid = init(cluster, &node)?;
         let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

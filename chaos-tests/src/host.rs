@@ -18,8 +18,8 @@ use nix::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{binary, eventually, text},
-    kubectl::{Kubectl, programs},
+    cluster::{Place, binary, eventually, text},
+    kubectl::{Kubectl, program},
     tiny_image::TinyImage,
 };
 
@@ -66,6 +66,12 @@ impl Host {
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// The name and port for a [`crate::cluster::Cluster`] on this machine.
+    #[must_use]
+    pub fn place(&self) -> Place {
+        Place { name: self.name.clone(), port: 26_443 }
     }
 
     /// The cluster's state directory.
@@ -119,9 +125,9 @@ impl Host {
         self.kontiki(&["image", "import", "tiny.tar"]).map(drop)
     }
 
-    /// The newest kubectl, pointed at the cluster.
+    /// kubectl, pointed at the cluster.
     pub fn kubectl(&self) -> Result<Kubectl> {
-        Ok(Kubectl::new(programs().last().context("no kubectl")?, &self.directory().join("kubeconfig")))
+        Ok(Kubectl::new(&program()?, &self.directory().join("kubeconfig")))
     }
 
     /// Runs a shell script in a pod of [`TINY`] and returns its log; fails if the script fails. The fields of `pod` and

@@ -1,4 +1,4 @@
-//! Runs every installed version of kubectl.
+//! Runs kubectl.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,18 +18,16 @@ pub struct Kubectl {
     kubeconfig: PathBuf,
 }
 
-/// Every kubectl on this machine: versioned ones beside the one on the PATH, else that one.
-#[must_use]
-pub fn programs() -> Vec<PathBuf> {
+/// The kubectl on the `PATH`.
+pub fn program() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let Some(first) = std::env::split_paths(&path).map(|folder| folder.join("kubectl")).find(|program| program.is_file()) else {
-        return Vec::new();
-    };
-    let real = first.canonicalize().unwrap_or_else(|_| first.clone());
-    let folder = real.parent().unwrap_or_else(|| Path::new("/")).to_owned();
-    let versioned = |minor: &u32| folder.join(format!("kubectl.1.{minor}"));
-    let found: Vec<_> = (27..=40).map(|minor| versioned(&minor)).filter(|program| program.is_file()).collect();
-    if found.is_empty() { vec![first] } else { found }
+    std::env::split_paths(&path).map(|directory| directory.join("kubectl")).find(|file| file.is_file()).context("no kubectl")
+}
+
+/// The versions for compatibility tests: [`program`], and the files that `KONTIKI_TEST_KUBECTLS` lists, separated by colons.
+pub fn versions() -> Result<Vec<PathBuf>> {
+    let others = std::env::var_os("KONTIKI_TEST_KUBECTLS");
+    Ok(others.iter().flat_map(std::env::split_paths).chain([program()?]).collect())
 }
 
 impl Kubectl {

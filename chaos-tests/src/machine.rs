@@ -17,7 +17,7 @@ use nix::{
 use crate::{
     cluster::{binary, eventually, text},
     host::{DEADLINE, Host, ip},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     process::Running,
 };
 
@@ -94,7 +94,7 @@ impl<'a> Machine<'a> {
 
     /// kubectl with [`Self::kubeconfig`].
     pub fn kubectl(&self) -> Result<Kubectl> {
-        Ok(Kubectl::new(programs().last().context("no kubectl")?, &self.kubeconfig()))
+        Ok(Kubectl::new(&program()?, &self.kubeconfig()))
     }
 
     /// Switches the machine on. It runs nothing yet.

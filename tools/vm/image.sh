@@ -13,7 +13,7 @@ case ${1:-} in
   *) echo "the Debian release must be 12 or 13, not '${1:-}'" >&2 && exit 2 ;;
 esac
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
-key=$(sha256sum "${BASH_SOURCE[0]}" | cut -c1-12)
+key=$(sha256sum <"${BASH_SOURCE[0]}" | cut -c1-12)
 image=$cache/vm-debian-$1-$key
 mkdir -p "$cache"
 exec {lock}>"$cache/vm-debian-$1.lock"

@@ -12,12 +12,6 @@ page_host=www.outside.example
 page="page $RANDOM from outside the guest"
 registry_host=registry.outside.example
 
-# The newest versioned kubectl next to the one on the PATH, if there is one.
-kubectl_program=$(realpath "$(command -v kubectl)")
-for versioned in "$(dirname "$kubectl_program")"/kubectl.1.*; do
-  [ ! -x "$versioned" ] || kubectl_program=$versioned
-done
-
 ssh_options=(-F /dev/null -i "$image/ssh-key" -o IdentitiesOnly=yes -o IdentityAgent=none -o BatchMode=yes -o LogLevel=ERROR
   -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o ConnectTimeout=30 -o KexAlgorithms=curve25519-sha256)
 
@@ -30,7 +24,7 @@ guest() { bounded ssh -n "${ssh_options[@]}" -S "$work/ssh" "root@$guest_address
 login() { bounded ssh -n -tt "${ssh_options[@]}" "user@$guest_address" "set -e; $1"; }
 
 # kubectl starts slowly under emulation, so it runs outside the guest, through a forwarded port.
-kubectl() { bounded "$kubectl_program" --kubeconfig "$work/kubeconfig" --cache-dir "$work/kubectl-cache" "$@"; }
+kubectl() { bounded kubectl --kubeconfig "$work/kubeconfig" --cache-dir "$work/kubectl-cache" "$@"; }
 
 open_shell() {
   echo "root shell in the guest; leave it to go on. Start a cluster with: kontiki up --registries /etc/registries.yaml"

@@ -2,10 +2,10 @@
 
 use std::{net::TcpStream, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Size, eventually},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     node::init,
 };
 
@@ -31,7 +31,7 @@ pub fn a_configuration_of_kind_is_honoured_and_the_status_tells(cluster: &Cluste
         ),
     )?;
     cluster.up_by(&file)?;
-    let kubectl = Kubectl::new(programs().last().context("no kubectl")?, &cluster.kubeconfig);
+    let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let labelled = kubectl.run(&["get", "nodes", "-l", "tier=front", "-o", "name"])?;
     ensure!(labelled.trim() == "node/agent-1", "{labelled}");
     let seen = format!("/proc/{}/root{place}", init(&cluster.records(), "agent-1")?);

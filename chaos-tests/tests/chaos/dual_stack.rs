@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Size, eventually},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
 };
 
 /// Two nodes: what is tried is the way from one to the other.
@@ -56,7 +56,7 @@ fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>>
 /// Aim: pods of different nodes reach each other by both families, by address, by name and by the node's ports, and a policy
 /// holds for both. Method: one asks the other by each way.
 pub fn pods_speak_by_both_families(cluster: &Cluster) -> Result<()> {
-    let kubectl = Kubectl::new(programs().last().context("no kubectl")?, &cluster.kubeconfig);
+    let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let wait = ["wait", "--for=condition=Ready", "pod", "--all", "--timeout=10s"];
     eventually(PULLED, "both pods are ready", || kubectl.run(&wait).map(Some))?;

@@ -5,7 +5,7 @@ use std::{fs::OpenOptions, io::Write, net::TcpListener, path::Path, time::Durati
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Place, Size, eventually},
-    kubectl::{Kubectl, programs},
+    kubectl::{self, Kubectl},
     node::init,
     registry,
 };
@@ -46,7 +46,7 @@ pub fn a_cluster_outlives_its_program(binary: &Path, place: &Place) -> Result<()
     eventually(DEADLINE, "the agent runs on it", runs)?;
     ensure!(!up()?.contains(REPLACED), "a copy of the same version took the place of what ran");
 
-    let kubectl = Kubectl::new(programs().last().context("no kubectl")?, &cluster.kubeconfig);
+    let kubectl = Kubectl::new(&kubectl::program()?, &cluster.kubeconfig);
     kubectl.run(&["create", "namespace", "kept"])?;
     std::fs::copy(binary, &newer)?;
     OpenOptions::new().append(true).open(&newer)?.write_all(&[0])?;

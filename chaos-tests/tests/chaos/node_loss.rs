@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Size, eventually},
     footprint::{has_pod, rules},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     node::init,
     workload::{Clock, requests::Requests},
 };
@@ -76,7 +76,7 @@ fn endpoints(kubectl: &Kubectl) -> Result<Vec<String>> {
 /// of two agents is isolated until its pod is replaced; then it rejoins. The other node's requests fail only until
 /// the lost node's endpoints are gone.
 pub fn a_lost_node_is_replaced_and_cleans_up(cluster: &Cluster) -> Result<()> {
-    let kubectl = Kubectl::new(programs().last().context("no kubectl")?, &cluster.kubeconfig);
+    let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let records = cluster.records();
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;
     kubectl.run_with(&["apply", "-f", "-"], SERVED)?;

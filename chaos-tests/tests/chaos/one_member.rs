@@ -54,8 +54,7 @@ fn has_table(folder: &Path) -> bool {
 
 /// Aim: what a member flushed, and forgot in its log, is there after a power cut. Method: writes until it has flushed, the
 /// power fails, what was not synced is lost, and the member starts again on what is left of a new disk.
-pub fn what_was_flushed_survives_a_power_cut() -> Result<()> {
-    let place = Place::from_environment("one-member", 26_644)?;
+pub fn what_was_flushed_survives_a_power_cut(place: &Place) -> Result<()> {
     for seed in SEEDS {
         let folder = tempfile::tempdir()?;
         let disk = Disk::mount(folder.path())?;

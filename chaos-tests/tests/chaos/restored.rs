@@ -5,7 +5,7 @@ use std::{process::Command, time::Duration};
 use anyhow::{Context, Result};
 use kontiki_chaos_tests::{
     cluster::{Cluster, Size, binary, eventually, text},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
 };
 use serde_json::json;
 
@@ -29,7 +29,7 @@ fn looked_after(kubectl: &Kubectl, name: &str) -> Result<()> {
 
 /// Aim: nodes that run on follow the restored store, though they have seen more than it has. Method: as an operator does it.
 pub fn a_node_follows_a_restored_store(cluster: &Cluster) -> Result<()> {
-    let kubectl = Kubectl::new(programs().last().context("no kubectl")?, &cluster.kubeconfig);
+    let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;
     let pki = cluster.state().join(&cluster.name).join("pki");
     let snapshot = cluster.folder().join("snapshot");

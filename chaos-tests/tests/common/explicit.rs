@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use kontiki_chaos_tests::{
     cluster::eventually,
     host::{DEADLINE, Host},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     machine::Machine,
 };
 use rcgen::{
@@ -89,7 +89,7 @@ impl<'a> Explicit<'a> {
     /// kubectl for one server.
     pub fn kubectl(&self, index: usize) -> Result<Kubectl> {
         let kubeconfig = self.host.directory().join(format!("{}.kubeconfig", self.servers[index].name));
-        Ok(Kubectl::new(programs().last().context("no kubectl")?, &kubeconfig))
+        Ok(Kubectl::new(&program()?, &kubeconfig))
     }
 
     /// Waits for a server's `/readyz`.

@@ -1,15 +1,11 @@
 //! Clients other than kubectl: Helm and the Python library.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::cluster::text;
 
-use crate::Shared;
+use super::Fixture;
 
 const CHART: [(&str, &str); 3] = [
     ("Chart.yaml", "apiVersion: v2\nname: shop\nversion: 0.1.0\n"),
@@ -37,20 +33,15 @@ spec:
 
 const SCRIPT: &str = include_str!("python.py");
 
-/// What tests of this module need beyond Debian's packages, and where it is if the machine could fetch it.
-pub fn programs(files: &Path) -> [PathBuf; 2] {
-    [files.join("tools/helm/helm"), files.join("tools/python/kubernetes")]
-}
-
 /// Aim: programs that use the Python client meet the API that they know, its refusals too. Method: a script of theirs.
-pub fn a_python_program_works(shared: &Shared) -> Result<()> {
+pub fn a_python_program_works(fixture: &Fixture) -> Result<()> {
     let mut command = Command::new("timeout");
-    command.args(["180", "python3", "-c", SCRIPT]).arg(&shared.cluster.kubeconfig);
-    text(&command.env("PYTHONPATH", shared.files.join("tools/python")).output().context("run python3")?).map(drop)
+    command.args(["180", "python3", "-c", SCRIPT]).arg(&fixture.cluster.kubeconfig);
+    text(&command.env("PYTHONPATH", fixture.files.join("tools/python")).output().context("run python3")?).map(drop)
 }
 
 /// Aim: Helm's own client works against the API as against Kubernetes'. Method: it waits until what it changed is ready.
-pub fn a_chart_is_installed_changed_and_removed(shared: &Shared) -> Result<()> {
+pub fn a_chart_is_installed_changed_and_removed(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let chart = folder.path().join("shop");
     for (name, content) in CHART {
@@ -60,12 +51,12 @@ pub fn a_chart_is_installed_changed_and_removed(shared: &Shared) -> Result<()> {
     }
     let helm = |arguments: &[&str]| {
         let mut command = Command::new("timeout");
-        command.arg("180").arg(&programs(&shared.files)[0]).args(arguments);
-        command.env("KUBECONFIG", &shared.cluster.kubeconfig).env("HOME", folder.path());
+        command.arg("180").arg(fixture.files.join("tools/helm/helm")).args(arguments);
+        command.env("KUBECONFIG", &fixture.cluster.kubeconfig).env("HOME", folder.path());
         text(&command.output().context("run helm")?)
     };
     let chart = Path::to_str(&chart).context("a path without text")?;
-    let kubectl = shared.kubectl()?;
+    let kubectl = fixture.kubectl()?;
     let state = || {
         kubectl.run(&[
             "get",

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Shared, features::USER_NAMESPACES};
+use super::{DEADLINE, Fixture, features::USER_NAMESPACES};
 
 const IMAGE: &str = "nginx:1.21";
 
@@ -20,8 +20,8 @@ fn container(name: &str, script: &str) -> Value {
 
 /// Aim: who has no rights finds what other runtimes give. Method: a user that is not root, with the node's users and with others,
 /// serves port 80 from a folder that no image has; a command ends by a signal that has no name.
-pub fn containers_find_what_they_know_from_elsewhere(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn containers_find_what_they_know_from_elsewhere(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     // The test of user namespaces asserts the event of a runtime that lacks them.
     for &host_users in if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] } {
         let mut server = container("c", "pwd; exec busybox httpd -f -p 80 -h /etc");
@@ -46,8 +46,8 @@ pub fn containers_find_what_they_know_from_elsewhere(shared: &Shared) -> Result<
 
 /// Aim: a pod changes and ends as its specification says. Method: another image under a policy that starts nothing twice; then
 /// sidecars that do not hear that they are to end.
-pub fn a_pod_changes_in_place_and_ends_in_time(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_pod_changes_in_place_and_ends_in_time(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let deaf = "trap '' TERM; while true; do sleep 1; done";
     let sidecars = ["first", "second", "third"].map(|name| {
         let mut sidecar = container(name, deaf);

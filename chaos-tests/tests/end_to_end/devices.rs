@@ -7,7 +7,7 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Shared, features::CDI_DEVICES};
+use super::{DEADLINE, Fixture, features::CDI_DEVICES};
 
 const NODE: &str = "agent-1";
 /// Two pods with a device each, for which there is no third, and one with a device that it claims.
@@ -69,9 +69,9 @@ spec:
 
 /// Aim: containers get devices of a vendor, each of them one, and the vendor gets them back. Method: a device plugin and a
 /// driver for claims that offer the node's zeroes; the kubelet starts again in between.
-pub fn a_vendor_brings_devices(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let vendor = Vendor::start(&shared.cluster.records(), NODE)?;
+pub fn a_vendor_brings_devices(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
     let amounts = || -> Result<(Value, Value)> {
         let status = kubectl.get(&["node", NODE])?["status"].clone();
         Ok((status["capacity"][RESOURCE].clone(), status["allocatable"][RESOURCE].clone()))
@@ -168,9 +168,9 @@ spec:
 
 /// Aim: who asks for a resource gets a claimed device where a class says that these are the same, and gives it back at its end.
 /// Method: the class comes after the pod.
-pub fn a_device_stands_for_an_extended_resource(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let vendor = Vendor::start(&shared.cluster.records(), NODE)?;
+pub fn a_device_stands_for_an_extended_resource(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
     kubectl.run_with(&["apply", "-f", "-"], ASKING)?;
     kubectl.run(&["wait", "--for=condition=PodScheduled=False", "pod/asking", "--timeout=120s"])?;
     kubectl.run_with(&["apply", "-f", "-"], THINGS)?;

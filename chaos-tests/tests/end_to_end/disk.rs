@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, etcd::Etcdctl, process::Running};
 
-use super::{DEADLINE, SERVERS, Shared};
+use super::{DEADLINE, Fixture, SERVERS};
 
 /// Writes that are looked at. The members write now and then by themselves, so one alone proves little.
 const WRITES: usize = 12;
@@ -57,13 +57,13 @@ fn now() -> f64 {
 
 /// Aim: a write is answered only after two of three members have it on disk. Method: trace the members' syncs;
 /// between a write's beginning and its answer, two members must have begun and ended one.
-pub fn writes_are_answered_after_a_quorums_fsync(shared: &Shared) -> Result<()> {
-    let etcdctl = Etcdctl::new(&shared.files, &shared.cluster);
+pub fn writes_are_answered_after_a_quorums_fsync(fixture: &Fixture) -> Result<()> {
+    let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let mut tracers = Vec::new();
     for node in SERVERS {
-        let running = shared.cluster.processes(node, "server")?;
+        let running = fixture.cluster.processes(node, "server")?;
         ensure!(running.len() == 1, "{node} runs {running:?}");
-        tracers.push(Tracer::start(&shared.files, running[0], shared.cluster.folder().join(format!("{node}.strace")))?);
+        tracers.push(Tracer::start(&fixture.files, running[0], fixture.cluster.folder().join(format!("{node}.strace")))?);
     }
     eventually(DEADLINE, "every member is traced", || {
         etcdctl.run(0, &["put", "test/traced", "begin"])?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 /// Two readings of the kubelets, and two looks of the autoscaler.
 const SCALING: Duration = Duration::from_secs(180);
@@ -67,8 +67,8 @@ fn object(kind: &str, name: &str, owner: Option<&str>) -> String {
 
 /// Aim: custom resources take part in garbage collection and in the end of their namespace; `kubectl top` and an
 /// autoscaler work with nothing installed. Method: one manifest, then each looked at.
-pub fn extensions_are_part_of_the_api(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn extensions_are_part_of_the_api(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXTENSIONS)?;
     kubectl.run(&["wait", "--for=condition=Established", "crd/widgets.extensions.example.com", "--timeout=120s"])?;
     kubectl.run(&["wait", "--for=condition=Available", "apiservice/v1.extensions.example.com", "--timeout=120s"])?;

@@ -15,7 +15,7 @@ use kontiki_chaos_tests::{
     process::Running,
 };
 
-use crate::Shared;
+use super::Fixture;
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -39,13 +39,13 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
 
 /// Aim: a member ends at the moment that is asked for, where its environment allows that, and goes on with all that it had
 /// said. Method: between the log and the state, which is where most can be lost.
-pub fn a_member_ends_at_the_moment_that_is_asked_for(shared: &Shared) -> Result<()> {
+pub fn a_member_ends_at_the_moment_that_is_asked_for(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let port = shared.cluster.port() + 120;
+    let port = fixture.cluster.port() + 120;
     let [client, peer] = [port, port + 1].map(|port| format!("http://127.0.0.1:{port}"));
     let points = format!("127.0.0.1:{}", port + 2);
     let etcdctl = |arguments: &[&str]| {
-        let mut command = Command::new(shared.files.join("tools/usr/bin/etcdctl"));
+        let mut command = Command::new(fixture.files.join("tools/usr/bin/etcdctl"));
         command.env("ETCDCTL_API", "3").args(["--endpoints", &client, "--command-timeout", "2s"]).args(arguments);
         text(&command.output().context("run etcdctl")?)
     };

@@ -10,12 +10,10 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 /// The node whose settings are changed.
 const NODE: &str = "agent-2";
-/// A node that no other test fills.
-const SPARE_NODE: &str = "server-3";
 /// A program that writes numbered lines until it has written enough for several files, and goes on slowly.
 const WRITER: &str = "i=0; while true; do i=$((i+1)); echo line-$i; [ $((i % 200)) -gt 0 ] || sleep 0.3; done";
 
@@ -44,33 +42,34 @@ fn apply(kubectl: &Kubectl, pods: &[Value]) -> Result<()> {
 }
 
 /// Adds to a node's settings; its agent is started again, its containers are not.
-fn set(shared: &Shared, lines: &str) -> Result<()> {
-    let before = fs::read_to_string(shared.cluster.node(NODE).join("etc/kubelet.yaml")).context("read the kubelet's settings")?;
-    replace_settings(shared, NODE, &format!("{before}{lines}"))
+fn set(fixture: &Fixture, lines: &str) -> Result<()> {
+    let before =
+        fs::read_to_string(fixture.cluster.node(NODE).join("etc/kubelet.yaml")).context("read the kubelet's settings")?;
+    replace_settings(fixture, NODE, &format!("{before}{lines}"))
 }
 
-fn replace_settings(shared: &Shared, node: &str, text: &str) -> Result<()> {
-    fs::write(shared.cluster.node(node).join("etc/kubelet.yaml"), text).context("change the kubelet's settings")?;
-    let running = shared.cluster.processes(node, "agent")?;
+fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
+    fs::write(fixture.cluster.node(node).join("etc/kubelet.yaml"), text).context("change the kubelet's settings")?;
+    let running = fixture.cluster.processes(node, "agent")?;
     running.iter().try_for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL))?;
     eventually(DEADLINE, "the agent comes back", || {
-        let now = shared.cluster.processes(node, "agent")?;
+        let now = fixture.cluster.processes(node, "agent")?;
         Ok((!now.is_empty() && now.iter().all(|pid| !running.contains(pid))).then_some(()))
     })
 }
 
 /// Aim: a node that others thought dead is ready as soon as it hears of it. Method: somebody else writes to its status what a
 /// controller writes when a node is silent.
-pub fn a_node_says_that_it_lives(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_node_says_that_it_lives(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let dead = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
     kubectl.run(&["patch", "node", NODE, "--subresource=status", "--type=strategic", "-p", dead])?;
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"]).map(drop)
 }
 
 /// Aim: nodes that start together do not stand in each other's way. Method: what their first processes have said.
-pub fn nodes_start_together(shared: &Shared) -> Result<()> {
-    let records = shared.cluster.records();
+pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
+    let records = fixture.cluster.records();
     for node in records.nodes() {
         let said = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
         ensure!(!said.contains("create interface"), "{node} did not start at the first try: {said}");
@@ -80,8 +79,8 @@ pub fn nodes_start_together(shared: &Shared) -> Result<()> {
 
 /// Aim: one container's end lets all of its pod begin anew, in place and once. Method: a program that ends as its rule says the
 /// first time, beside one that would run for ever and behind one that had done its work.
-pub fn one_end_restarts_a_whole_pod(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn one_end_restarts_a_whole_pod(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let container = |name: &str, script: &str| {
         let mounts = json!([{"name": "kept", "mountPath": "/kept"}]);
         json!({"name": name, "image": "nginx:1.21", "command": ["sh", "-c", script], "volumeMounts": mounts})
@@ -126,18 +125,18 @@ fn collect_logs(kubectl: &Kubectl) -> Result<()> {
 
 /// Aim: collectors find logs, and one that is rotated while it is followed loses no line. Method: small files, a program that
 /// writes much, and numbers in the lines.
-pub fn logs_go_on_in_new_files(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn logs_go_on_in_new_files(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     collect_logs(&kubectl)?;
     apply(&kubectl, &[pod("writer", WRITER, &json!({}))])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=120s"])?;
-    set(shared, "containerLogMaxSize: 32Ki\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 3s\n")?;
+    set(fixture, "containerLogMaxSize: 32Ki\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 3s\n")?;
     eventually(DEADLINE, "the kubelet answers again", || kubectl.run(&["logs", "writer", "--tail=1"]).map(Some))?;
     let mut follower = kubectl.command(&["logs", "-f", "writer"]).stdout(std::process::Stdio::piped()).spawn()?;
     let output = follower.stdout.take().context("no output")?;
     let followed = std::thread::spawn(move || std::io::read_to_string(output));
     let uid = get(&kubectl, &["pod", "writer"])?["metadata"]["uid"].as_str().context("no UID")?.to_owned();
-    let folder = shared.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
+    let folder = fixture.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
     let names = || -> Result<Vec<String>> {
         let entries = fs::read_dir(&folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         entries.collect()
@@ -161,9 +160,9 @@ pub fn logs_go_on_in_new_files(shared: &Shared) -> Result<()> {
 
 /// Aim: pods are promised what the node does not need itself, and one pod cannot take every number that there is for processes.
 /// Method: the node's settings, and a pod that starts more than it may.
-pub fn a_node_keeps_some_for_itself(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    set(shared, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
+pub fn a_node_keeps_some_for_itself(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    set(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
     eventually(DEADLINE, "the node says what it keeps", || {
         let status = get(&kubectl, &["node", NODE])?["status"].clone();
         let kibibytes = |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
@@ -180,24 +179,19 @@ pub fn a_node_keeps_some_for_itself(shared: &Shared) -> Result<()> {
 
 /// Aim: a container that asks for a whole processor has one that no other pod runs on, until it is gone. Method: a pod that runs
 /// already, and one that comes and wants one for itself.
-pub fn a_container_has_a_processor_for_itself(shared: &Shared) -> Result<()> {
-    let before = fs::read_to_string(shared.cluster.node(SPARE_NODE).join("etc/kubelet.yaml"))?;
-    replace_settings(shared, SPARE_NODE, &format!("{before}cpuManagerPolicy: static\nkubeReserved: {{cpu: 1}}\n"))?;
-    let seen = one_comes_for_itself(&shared.kubectl()?);
-    // Others count on a node as it was.
-    replace_settings(shared, SPARE_NODE, &before)?;
-    seen
+pub fn a_container_has_a_processor_for_itself(fixture: &Fixture) -> Result<()> {
+    set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
+    one_comes_for_itself(&fixture.kubectl()?)
 }
 
 fn one_comes_for_itself(kubectl: &Kubectl) -> Result<()> {
-    let there = json!({"nodeName": SPARE_NODE});
-    let mut alone = pod("alone", "sleep 100000", &there);
+    let mut alone = pod("alone", "sleep 100000", &json!({}));
     alone["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "1", "memory": "32Mi"}});
     let cpus = |name: &str| -> Result<String> {
         let found = kubectl.run(&["exec", name, "--", "sh", "-c", "busybox grep Cpus_allowed_list /proc/1/status"])?;
         Ok(found.split_whitespace().last().unwrap_or_default().to_owned())
     };
-    apply(kubectl, &[pod("shares", "sleep 100000", &there)])?;
+    apply(kubectl, &[pod("shares", "sleep 100000", &json!({}))])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/shares", "--timeout=120s"])?;
     let all = cpus("shares")?;
     apply(kubectl, &[alone])?;
@@ -210,9 +204,9 @@ fn one_comes_for_itself(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// What a profile refuses is refused, to the container and to commands in it; nothing else changes.
-pub fn system_calls_are_refused_by_profile(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let folder = shared.cluster.node(NODE).join("agent/kubelet/seccomp");
+pub fn system_calls_are_refused_by_profile(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let folder = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
     fs::create_dir_all(&folder)?;
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28},
@@ -266,8 +260,8 @@ pub fn system_calls_are_refused_by_profile(shared: &Shared) -> Result<()> {
 
 /// Aim: a node that is stopped ends its pods in order, says so, and comes back. Method: a pod that takes its leave in
 /// writing, one that would never go.
-pub fn pods_end_before_their_node(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn pods_end_before_their_node(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let leave = "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let stubborn = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let always = json!({"restartPolicy": "Always"});
@@ -279,7 +273,7 @@ pub fn pods_end_before_their_node(shared: &Shared) -> Result<()> {
             Ok(kubectl.run(&["logs", name])?.contains("waiting").then_some(()))
         })?;
     }
-    shared.cluster.act("stop", NODE)?;
+    fixture.cluster.act("stop", NODE)?;
     for name in ["leaves", "stays"] {
         let pod = get(&kubectl, &["pod", name])?;
         let status = &pod["status"];
@@ -297,7 +291,7 @@ pub fn pods_end_before_their_node(shared: &Shared) -> Result<()> {
     let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let ready = conditions.iter().find(|one| one["type"] == "Ready").context("no condition")?;
     ensure!(ready["status"] == "False" && ready["message"] == "node is shutting down", "{ready}");
-    shared.cluster.act("start", NODE)?;
+    fixture.cluster.act("start", NODE)?;
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"])?;
     eventually(DEADLINE, "the node takes pods again", || {
         let node = get(&kubectl, &["node", NODE])?;
@@ -307,9 +301,9 @@ pub fn pods_end_before_their_node(shared: &Shared) -> Result<()> {
 }
 
 /// A file is a pod, another text in it another one; deleting what the API shows of it changes nothing.
-pub fn static_pods_run_and_are_shown(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let file = shared.cluster.node(NODE).join("etc/manifests/fixed.yaml");
+pub fn static_pods_run_and_are_shown(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
     let (name, always) = (format!("fixed-{NODE}"), json!({"restartPolicy": "Always"}));
     let write = |says: &str| {
         let text = pod("fixed", &format!("echo {says}; sleep 100000"), &always).to_string();
@@ -351,8 +345,8 @@ pub fn static_pods_run_and_are_shown(shared: &Shared) -> Result<()> {
 }
 
 /// Pods that write more than they may go, with Kubernetes' words.
-pub fn pods_that_write_too_much_are_evicted(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn pods_that_write_too_much_are_evicted(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let volume = json!({
         "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}],
     });

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::Shared;
+use super::Fixture;
 
 /// Metrics that v1.36 promises to keep, as far as each server has them once it has served a cluster for a while. Those of
 /// schedulers and reconcilers are counted by the server that leads.
@@ -83,8 +83,8 @@ spec:
     readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}
 "#;
 
-pub fn metrics_have_kubernetes_names(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PROBED)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/measured", "--timeout=120s"])?;
     for (path, names) in [

@@ -7,10 +7,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
+use kontiki_chaos_tests::{
+    cluster::eventually,
+    kubectl::{Kubectl, versions},
+};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared, features::IMAGE_VOLUMES};
+use super::{DEADLINE, Fixture, features::IMAGE_VOLUMES};
 
 /// The node that one test gives a place.
 const NODE: &str = "agent-1";
@@ -52,21 +55,6 @@ spec:
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: shared}
-spec:
-  terminationGracePeriodSeconds: 1
-  shareProcessNamespace: true
-  restartPolicy: OnFailure
-  containers:
-    - name: web
-      image: nginx:1.21
-      command: [busybox, httpd, -f, -p, "8080", -h, /usr/share/nginx/html]
-      ports: [{containerPort: 8080, hostPort: 31999}]
-      resources: {requests: {cpu: 20m, memory: 30Mi}, limits: {cpu: 40m, memory: 60Mi}}
-    - {name: other, image: "nginx:1.21", command: [sleep, "100000"]}
----
-apiVersion: v1
-kind: Pod
 metadata: {name: no-root}
 spec:
   securityContext: {runAsNonRoot: true}
@@ -80,6 +68,29 @@ spec:
   containers: [{name: c, image: "nginx:1.21"}]
 "#;
 
+/// Two containers that share a PID namespace.
+const SHARED: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: shared}
+spec:
+  terminationGracePeriodSeconds: 1
+  shareProcessNamespace: true
+  restartPolicy: OnFailure
+  containers:
+    - name: web
+      image: nginx:1.21
+      command: [busybox, httpd, -f, -p, "8080", -h, /usr/share/nginx/html]
+      ports: [{containerPort: 8080, hostPort: 31999}]
+      resources: {requests: {cpu: 20m, memory: 30Mi}, limits: {cpu: 40m, memory: 60Mi}}
+    - {name: other, image: "nginx:1.21", command: [sleep, "100000"]}
+"#;
+
+fn start_shared_pod(kubectl: &Kubectl) -> Result<()> {
+    kubectl.run_with(&["apply", "-f", "-"], SHARED)?;
+    kubectl.run(&["wait", "--for=condition=Ready", "pod/shared", "--timeout=120s"]).map(drop)
+}
+
 fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
     let text = kubectl.run(&["get", "pod", pod, "-o", "json"])?;
     Ok(serde_json::from_str::<Value>(&text).context("parse what kubectl printed")?["status"].clone())
@@ -87,8 +98,8 @@ fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
 
 /// Volumes have the modes and owners that Kubernetes gives them, and follow what they show; a pod that may not run is
 /// told so.
-pub fn volumes_follow_what_they_show(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn volumes_follow_what_they_show(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let image_file = if IMAGE_VOLUMES.is_refused(&kubectl, "volumes")? {
         kubectl.run(&["delete", "pod", "volumes"])?;
@@ -98,7 +109,7 @@ pub fn volumes_follow_what_they_show(shared: &Shared) -> Result<()> {
     } else {
         "/image/etc/passwd"
     };
-    kubectl.run(&["wait", "--for=condition=Ready", "pod/volumes", "pod/shared", "--timeout=120s"])?;
+    kubectl.run(&["wait", "--for=condition=Ready", "pod/volumes", "--timeout=120s"])?;
     let sh = |script: &str| kubectl.run(&["exec", "volumes", "--", "sh", "-c", script]);
     let modes = sh("busybox stat -L -c '%a %g' /empty /memory /map/color")?;
     ensure!(modes == "2777 4000\n3777 4000\n440 4000\n", "{modes}");
@@ -133,18 +144,20 @@ pub fn volumes_follow_what_they_show(shared: &Shared) -> Result<()> {
 }
 
 /// The proxy by which nodes pull images leads to whatever listens on the host's own 127.0.0.1.
-pub fn pods_do_not_reach_the_nodes_way_out(shared: &Shared) -> Result<()> {
+pub fn pods_do_not_reach_the_nodes_way_out(fixture: &Fixture) -> Result<()> {
+    start_shared_pod(&fixture.kubectl()?)?;
     let connect = ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
-    let refused = shared.kubectl()?.run(&connect).err().context("a pod was answered")?.to_string();
+    let refused = fixture.kubectl()?.run(&connect).err().context("a pod was answered")?.to_string();
     ensure!(refused.contains("Connection refused"), "{refused}");
     Ok(())
 }
 
-/// Aim: every session that kubectl knows, over WebSocket and over SPDY. Method: the newest kubectl and the oldest here.
-pub fn sessions_of_every_kind(shared: &Shared) -> Result<()> {
-    let newest = shared.kubectl()?;
-    let oldest = Kubectl::new(shared.kubectls.first().context("no kubectl")?, &shared.cluster.kubeconfig);
-    for kubectl in [&newest, &oldest] {
+/// Aim: every session that kubectl knows, over WebSocket and over SPDY. Method: each version; those before 1.30 use SPDY.
+pub fn sessions_of_every_kind(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    start_shared_pod(&kubectl)?;
+    for version in versions()? {
+        let kubectl = &Kubectl::new(&version, &fixture.cluster.kubeconfig);
         let program = kubectl.program.display();
         let said = kubectl.run_with(&["exec", "-i", "shared", "-c", "other", "--", "sh", "-c", "cat; exit 4"], "through\n");
         let error = said.err().context("a command that fails must not succeed")?.to_string();
@@ -155,21 +168,21 @@ pub fn sessions_of_every_kind(shared: &Shared) -> Result<()> {
         let said = kubectl.run_with(&attached, "one\ntwo\n").with_context(|| format!("{program} attach"))?;
         ensure!(said.contains("two\none\n"), "{program}: {said}");
     }
-    let file = shared.cluster.folder().join("carried");
+    let file = fixture.cluster.folder().join("carried");
     std::fs::write(&file, "over there")?;
     // `kubectl cp` runs tar in the container.
-    newest.run(&["exec", "shared", "-c", "other", "--", "busybox", "ln", "-s", "/bin/busybox", "/usr/local/bin/tar"])?;
-    newest.run(&["cp", file.to_str().context("a name")?, "shared:/tmp/carried", "-c", "other"])?;
-    let there = newest.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
+    kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ln", "-s", "/bin/busybox", "/usr/local/bin/tar"])?;
+    kubectl.run(&["cp", file.to_str().context("a name")?, "shared:/tmp/carried", "-c", "other"])?;
+    let there = kubectl.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
     ensure!(there == "over there", "{there}");
-    let processes = newest.run(&["exec", "shared", "-c", "other", "--", "busybox", "ps"])?;
+    let processes = kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ps"])?;
     ensure!(processes.contains("httpd"), "the other container's process is not seen: {processes}");
     let debug = ["debug", "shared", "--image=nginx:1.21", "--container=look", "--target=web", "--", "sh", "-c", "echo looked"];
-    newest.run(&debug)?;
+    kubectl.run(&debug)?;
     eventually(DEADLINE, "what an ephemeral container printed", || {
-        let log = newest.run(&["logs", "shared", "-c", "look"])?;
+        let log = kubectl.run(&["logs", "shared", "-c", "look"])?;
         ensure!(log == "looked\n", "{log}");
-        let state = status(&newest, "shared")?["ephemeralContainerStatuses"][0]["state"].clone();
+        let state = status(&kubectl, "shared")?["ephemeralContainerStatuses"][0]["state"].clone();
         ensure!(state["terminated"]["reason"] == "Completed", "{state}");
         Ok(Some(()))
     })
@@ -215,9 +228,9 @@ spec:
 "#;
 
 /// A pod that names its resources as a whole gets others while it runs; it knows where it is, and its node what it is.
-pub fn a_pod_is_resized_as_a_whole(shared: &Shared) -> Result<()> {
+pub fn a_pod_is_resized_as_a_whole(fixture: &Fixture) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
-    let kubectl = shared.kubectl()?;
+    let kubectl = fixture.kubectl()?;
     kubectl.run(&["label", "node", NODE, &format!("{ZONE}=here")])?;
     kubectl.run_with(&["create", "-f", "-"], WHOLE)?;
     kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/whole"])?;
@@ -244,8 +257,9 @@ pub fn a_pod_is_resized_as_a_whole(shared: &Shared) -> Result<()> {
 const QUOTA: &str = "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || cat /sys/fs/cgroup/cpu.max";
 
 /// A pod gets other limits while it runs, its container stays the same; and its port of the node leads to it.
-pub fn a_running_pod_is_resized(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    start_shared_pod(&kubectl)?;
     let before = status(&kubectl, "shared")?;
     ensure!(before["containerStatuses"][1]["resources"]["limits"]["cpu"] == "40m", "{before}");
     let patch = r#"{"spec":{"containers":[{"name":"web","resources":{"requests":{"cpu":"30m"},"limits":{"cpu":"50m"}}}]}}"#;
@@ -264,7 +278,7 @@ pub fn a_running_pod_is_resized(shared: &Shared) -> Result<()> {
     let why = refused.err().map(|error| format!("{error:#}")).unwrap_or_default();
     ensure!(why.contains("node didn't have enough allocatable resources: cpu"), "{why}");
     let node = status(&kubectl, "shared")?["hostIP"].as_str().context("no address")?.to_owned();
-    let pid = shared.cluster.processes("server-1", "server")?[0];
+    let pid = fixture.cluster.processes("server-1", "server")?[0];
     let enter =
         ["-t", &pid.to_string(), "-n", "curl", "-sS", "--max-time", "60", &format!("http://{node}:31999/")].map(str::to_owned);
     let page = Command::new("nsenter").args(enter).output().context("run nsenter")?;

@@ -5,11 +5,11 @@ use std::{path::Path, process::Command, time::Duration};
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::{binary, eventually, text},
-    kubectl::Kubectl,
+    kubectl::{Kubectl, program},
     process::Running,
 };
 
-use crate::Shared;
+use super::Fixture;
 
 const DEADLINE: Duration = Duration::from_secs(120);
 const MAP: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {step: STEP}}";
@@ -27,16 +27,16 @@ fn member(files: &Path, folder: &Path, ports: &[u16], number: usize) -> Result<R
 
 /// Aim: `kontiki apiserver` serves kubectl on somebody's etcd, with kube-apiserver's keys, and a member that dies ends
 /// nothing. Method: a store and a port of its own, keys below another root, and a user who is known by a token alone.
-pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
+pub fn an_api_server_alone_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let port = shared.cluster.port() + 100;
+    let port = fixture.cluster.port() + 100;
     let ports = [port + 1, port + 2, port + 3];
     let mut members = Vec::new();
     for number in 0..ports.len() {
-        members.push(member(&shared.files, folder.path(), &ports, number)?);
+        members.push(member(&fixture.files, folder.path(), &ports, number)?);
     }
     let urls = ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
-    let pki = shared.cluster.state().join(&shared.cluster.name).join("pki");
+    let pki = fixture.cluster.state().join(&fixture.cluster.name).join("pki");
     let certificates = folder.path().join("certificates");
     let mut command = Command::new(binary().context("no binary")?);
     command.args(["apiserver", "--bind-address=127.0.0.1", "--service-cluster-ip-range=10.96.0.0/16"]);
@@ -55,8 +55,8 @@ pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
     let _server = Running::start_quietly(&mut command)?;
 
     let kubeconfig = folder.path().join("kubeconfig");
-    std::fs::copy(&shared.cluster.kubeconfig, &kubeconfig)?;
-    let kubectl = Kubectl::new(shared.kubectls.last().context("no kubectl")?, &kubeconfig);
+    std::fs::copy(&fixture.cluster.kubeconfig, &kubeconfig)?;
+    let kubectl = Kubectl::new(&program()?, &kubeconfig);
     eventually(DEADLINE, "the server makes a certificate", || Ok(certificate.exists().then_some(())))?;
     let authority = format!("--certificate-authority={}", certificate.display());
     let server = format!("--server=https://127.0.0.1:{port}");
@@ -68,7 +68,7 @@ pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
 
     let apply = |step: &str| kubectl.run_with(&["apply", "-f", "-"], &MAP.replace("STEP", step));
     ensure!(apply("one")?.contains("configmap/a created"));
-    let mut etcdctl = Command::new(shared.files.join("tools/usr/bin/etcdctl"));
+    let mut etcdctl = Command::new(fixture.files.join("tools/usr/bin/etcdctl"));
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &urls, "get", "--prefix", "--keys-only", "/tenant/configmaps/default/"]);
     let keys = text(&etcdctl.output()?)?;
     ensure!(keys.trim() == "/tenant/configmaps/default/a", "{keys}");
@@ -79,7 +79,7 @@ pub fn an_api_server_alone_works_on_etcd(shared: &Shared) -> Result<()> {
         eventually(DEADLINE, "a change is made without a member", || Ok(apply(&step).ok()))?;
         let seen = kubectl.run(&["get", "configmap", "a", "-o", "jsonpath={.data.step}"])?;
         ensure!(seen == step, "{seen} after {step}");
-        members.insert(number, member(&shared.files, folder.path(), &ports, number)?);
+        members.insert(number, member(&fixture.files, folder.path(), &ports, number)?);
     }
     Ok(())
 }

@@ -15,18 +15,18 @@ use kube_lease_manager::{LeaseManager, LeaseManagerBuilder};
 use serde_json::json;
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-use crate::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "operator";
 const WISHES: &str = "role=wish";
 
 /// Aim: operators built on kube-rs run as on Kubernetes. Method: one copies each wish into an object of its own, puts back
 /// what others change, hands over to a second instance, and leaves the clean-up to the cluster.
-pub fn an_operator_follows_its_objects_and_hands_over(shared: &Shared) -> Result<()> {
+pub fn an_operator_follows_its_objects_and_hands_over(fixture: &Fixture) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let options = KubeConfigOptions::default();
-        let config = Config::from_custom_kubeconfig(Kubeconfig::read_from(&shared.cluster.kubeconfig)?, &options).await?;
+        let config = Config::from_custom_kubeconfig(Kubeconfig::read_from(&fixture.cluster.kubeconfig)?, &options).await?;
         story(Client::try_from(config)?).await
     })
 }

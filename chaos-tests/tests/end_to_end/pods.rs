@@ -15,7 +15,7 @@ use nix::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, DEPLOYMENT, Shared};
+use super::{DEADLINE, DEPLOYMENT, Fixture};
 
 /// Pods of the example.
 const REPLICAS: usize = 3;
@@ -48,6 +48,12 @@ fn ready(kubectl: &Kubectl, count: usize) -> Result<Vec<Value>> {
     })
 }
 
+/// Creates the example's Deployment and waits for its pods.
+fn deploy(kubectl: &Kubectl) -> Result<()> {
+    kubectl.run_with(&["apply", "-f", "-"], DEPLOYMENT)?;
+    ready(kubectl, REPLICAS).map(drop)
+}
+
 /// A pod that stays, to ask from.
 fn client(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["run", "client", "--image=nginx:1.21", "--restart=Never", "--command", "--", "sleep", "100000"])?;
@@ -56,14 +62,14 @@ fn client(kubectl: &Kubectl) -> Result<()> {
 
 /// Aim: the example serves behind its Service. Method: apply, expose, ask by name from another pod until each
 /// replica's own log shows it; the registry's log shows who pulled.
-pub fn nginx_runs_behind_a_service(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DEPLOYMENT)?;
     let said = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
     ensure!(said.contains("successfully rolled out"), "{said}");
     let pods = ready(&kubectl, REPLICAS)?;
     let used: BTreeSet<&str> = pods.iter().filter_map(|pod| pod["status"]["hostIP"].as_str()).collect();
-    let pulled = shared.registry.pulled_by()?;
+    let pulled = fixture.registry.pulled_by()?;
     ensure!(
         used.len() == 2 && used.iter().all(|node| pulled.iter().any(|from| from == node)),
         "{used:?} run it, {pulled:?} pulled it"
@@ -123,8 +129,9 @@ fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// Eight half CPUs fill two workers of two CPUs; what is too much is told so in Kubernetes' words.
-pub fn scaling_fills_the_workers(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    deploy(&kubectl)?;
     let nodes = get(&kubectl, &["nodes", "-l", "!node-role.kubernetes.io/control-plane"])?;
     let cpus: usize = items(&nodes).filter_map(|node| node["status"]["allocatable"]["cpu"].as_str()?.parse::<usize>().ok()).sum();
     let fit = cpus * 2;
@@ -147,8 +154,9 @@ pub fn scaling_fills_the_workers(shared: &Shared) -> Result<()> {
 }
 
 /// A new template replaces the old one pod by pod; limits are the kernel's own.
-pub fn a_rollout_replaces_pods_within_its_limits(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    deploy(&kubectl)?;
     let before = ready(&kubectl, REPLICAS)?;
     kubectl.run(&["set", "env", "deployment/nginx", "COLOR=green"])?;
     let said = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
@@ -166,7 +174,7 @@ pub fn a_rollout_replaces_pods_within_its_limits(shared: &Shared) -> Result<()> 
     ensure!(history.contains("2 ") && history.contains("3 "), "{history}");
     let pod = &ready(&kubectl, REPLICAS)?[0];
     let (uid, node) = (pod["metadata"]["uid"].as_str().context("no uid")?, pod["spec"]["nodeName"].as_str().context("no node")?);
-    let group = format!("kontiki/{}/{node}/kubepods/pod{uid}", shared.cluster.name);
+    let group = format!("kontiki/{}/{node}/kubepods/pod{uid}", fixture.cluster.name);
     let read = |file: String| std::fs::read_to_string(file).ok();
     let limit = read(format!("/sys/fs/cgroup/memory/{group}/memory.limit_in_bytes"))
         .or(read(format!("/sys/fs/cgroup/{group}/memory.max")));
@@ -175,8 +183,10 @@ pub fn a_rollout_replaces_pods_within_its_limits(shared: &Shared) -> Result<()> 
 }
 
 /// A deleted pod is replaced; logs follow; commands bring their output and exit code.
-pub fn pods_are_replaced_and_looked_into(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn pods_are_replaced_and_looked_into(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    deploy(&kubectl)?;
+    client(&kubectl)?;
     let before = ready(&kubectl, REPLICAS)?;
     kubectl.run(&["delete", "pod", name(&before[0])])?;
     let after = ready(&kubectl, REPLICAS)?;
@@ -264,8 +274,8 @@ spec:
 "#;
 
 /// What a pod is given, and how it fares when something is wrong.
-pub fn pods_are_fed_probed_and_restarted(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn pods_are_fed_probed_and_restarted(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FED)?;
     eventually(DEADLINE, "the fed pod's output", || {
         let log = kubectl.run(&["logs", "fed"])?;
@@ -299,7 +309,7 @@ pub fn pods_are_fed_probed_and_restarted(shared: &Shared) -> Result<()> {
     })?;
     let events = kubectl.run(&["get", "events", "--field-selector=involvedObject.name=unhealthy"])?;
     ensure!(events.contains("Liveness probe failed") && events.contains("will be restarted"), "{events}");
-    kubectl.run(&["delete", "pod", "fed", "crashing", "no-image", "unhealthy", "counter"]).map(drop)
+    kubectl.run(&["delete", "pod", "fed", "crashing", "no-image", "unhealthy"]).map(drop)
 }
 
 /// Takes its time to end, and says so by its probe.
@@ -316,8 +326,8 @@ spec:
 "#;
 
 /// A pod that is deleted and still serves what it had begun gets no new requests once its probe fails.
-pub fn a_pod_that_drains_is_not_ready(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_pod_that_drains_is_not_ready(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DRAINING)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/draining", "--timeout=120s"])?;
     kubectl.run(&["delete", "pod", "draining", "--grace-period=600", "--wait=false"])?;
@@ -330,9 +340,9 @@ pub fn a_pod_that_drains_is_not_ready(shared: &Shared) -> Result<()> {
 }
 
 /// An archive reaches every node without a registry.
-pub fn an_imported_image_runs(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    shared.cluster.import(&shared.files.join("nginx.tar"))?;
+pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
     let run = [
         "run",
         "imported",
@@ -354,18 +364,21 @@ pub fn an_imported_image_runs(shared: &Shared) -> Result<()> {
 
 /// Aim: a node's software may restart under its containers. Method: kill every agent with -9; the same
 /// containers go on, and new ones can be made.
-pub fn containers_outlive_the_agent(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    deploy(&kubectl)?;
+    kubectl.run(&["expose", "deployment", "nginx", "--port=80"])?;
+    client(&kubectl)?;
     let identity = |pods: &[Value]| -> BTreeSet<String> {
         pods.iter().map(|pod| pod["status"]["containerStatuses"][0]["containerID"].to_string()).collect()
     };
     let before = identity(&ready(&kubectl, REPLICAS)?);
     for node in ["agent-1", "agent-2"] {
-        let running = shared.cluster.processes(node, "agent")?;
+        let running = fixture.cluster.processes(node, "agent")?;
         ensure!(running.len() == 1, "{node} runs {running:?}");
         kill(Pid::from_raw(running[0]), Signal::SIGKILL)?;
         eventually(DEADLINE, "the agent comes back", || {
-            let now = shared.cluster.processes(node, "agent")?;
+            let now = fixture.cluster.processes(node, "agent")?;
             Ok((now.len() == 1 && now != running).then_some(()))
         })?;
     }
@@ -381,8 +394,9 @@ pub fn containers_outlive_the_agent(shared: &Shared) -> Result<()> {
 }
 
 /// Everything in a namespace goes with it; dependents go with their owner.
-pub fn namespaces_and_owners_take_theirs_along(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn namespaces_and_owners_take_theirs_along(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    deploy(&kubectl)?;
     kubectl.run_with(&["create", "-f", "-"], "{apiVersion: v1, kind: Namespace, metadata: {name: short}}")?;
     eventually(DEADLINE, "a service account for the namespace", || {
         kubectl.run(&["-n", "short", "get", "serviceaccount/default", "configmap/kube-root-ca.crt"]).map(Some).or(Ok(None))

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 /// A web server, and two who ask it.
 const PODS: &str = r#"
@@ -84,8 +84,8 @@ fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
 
 /// Aim: only those reach a pod whom a policy lets, from the pod's first moment on. Method: two clients of a Service, asked
 /// before, under and after policies; and a pod that tries to speak as soon as it runs.
-pub fn policies_say_who_may_speak_to_whom(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn policies_say_who_may_speak_to_whom(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod", "--all", "--timeout=120s"])?;
     becomes(&kubectl, "friend", true)?;

@@ -12,7 +12,7 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "rollout";
 const REPLICAS: usize = 3;
@@ -68,12 +68,19 @@ fn settled(kubectl: &Kubectl) -> Result<Vec<Value>> {
     })
 }
 
+/// Creates the workload and returns its ready pods.
+fn deploy(kubectl: &Kubectl) -> Result<Vec<Value>> {
+    kubectl.run(&["create", "namespace", NAMESPACE])?;
+    kubectl.run_with(&["apply", "-f", "-"], SERVED)?;
+    settled(kubectl)
+}
+
 /// Changes the image while clients ask, and returns what became of each request.
-fn change_image(shared: &Shared, kubectl: &Kubectl, service: SocketAddr, image: &str) -> Result<Vec<Request>> {
+fn change_image(fixture: &Fixture, kubectl: &Kubectl, service: SocketAddr, image: &str) -> Result<Vec<Request>> {
     let clock = Clock::start();
     let mut requests = Requests::new();
     for node in ["agent-1", "agent-2"] {
-        requests.from_node(&shared.cluster.records(), clock, node, service, PERIOD);
+        requests.from_node(&fixture.cluster.records(), clock, node, service, PERIOD);
     }
     eventually(DEADLINE, "requests before the change", || Ok((requests.record.count() > 20).then_some(())))?;
     run(kubectl, &["set", "image", "deployment/steady", &format!("main={image}")])?;
@@ -90,22 +97,20 @@ fn failures(requests: &[Request]) -> Vec<&str> {
 
 /// Aim: a new image costs no request. Method: 50 requests a second through the Service, each on a connection of its own and
 /// tried once, while the image changes: none fails with a `preStop` sleep of 2 s; without it the failures are counted.
-pub fn a_rollout_costs_no_request(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    shared.cluster.import(&shared.files.join("nginx.tar"))?;
-    kubectl.run(&["create", "namespace", NAMESPACE])?;
-    kubectl.run_with(&["apply", "-f", "-"], SERVED)?;
-    settled(&kubectl)?;
+pub fn a_rollout_costs_no_request(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
+    deploy(&kubectl)?;
     let address = get(&kubectl, &["service", "steady"])?["spec"]["clusterIP"].as_str().context("no address")?.to_owned();
     let service = SocketAddr::new(address.parse()?, 80);
-    let requests = change_image(shared, &kubectl, service, IMAGES[1])?;
+    let requests = change_image(fixture, &kubectl, service, IMAGES[1])?;
     let failed = failures(&requests);
     ensure!(failed.is_empty(), "{} of {} requests failed: {failed:?}", failed.len(), requests.len());
     println!("{} requests while the image changed, none failed", requests.len());
     let without = r#"[{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]"#;
     run(&kubectl, &["patch", "deployment/steady", "--type=json", "-p", without])?;
     settled(&kubectl)?;
-    let requests = change_image(shared, &kubectl, service, IMAGES[0])?;
+    let requests = change_image(fixture, &kubectl, service, IMAGES[0])?;
     let failed = failures(&requests);
     println!("without a preStop hook {} of {} requests failed: {failed:?}", failed.len(), requests.len());
     ensure!(failed.len() * 100 <= requests.len() * FAILED_PERCENT_MAX, "too many requests failed");
@@ -114,12 +119,12 @@ pub fn a_rollout_costs_no_request(shared: &Shared) -> Result<()> {
 
 /// Aim: `kubectl drain` empties a node and keeps the budget. Method: what the budget's status says is followed meanwhile;
 /// a budget that allows nothing is told in Kubernetes' words.
-pub fn a_drain_keeps_the_budget(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let pods = settled(&kubectl)?;
+pub fn a_drain_keeps_the_budget(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let pods = deploy(&kubectl)?;
     let node = pods[0]["spec"]["nodeName"].as_str().context("no node")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let api = Api::new(&shared.cluster)?;
+    let api = Api::new(&fixture.cluster)?;
     let path = format!("/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets");
     let budgets = watches::follow(runtime.handle(), &api, &path, version(&runtime.block_on(api.get(&path))?));
     let drain = |timeout: &str| kubectl.run(&["drain", node, "--pod-selector=app=steady", &format!("--timeout={timeout}")]);

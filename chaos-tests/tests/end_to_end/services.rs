@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     let text = kubectl.run(&[&["get", "-o", "json"], arguments].concat())?;
@@ -64,8 +64,8 @@ spec: {selector: {app: nobody}, ports: [{port: 80}]}
 
 /// Aim: the API server leads to pods and services, names are followed, clients stay, nobody is refused. Method: two
 /// replicas, asked by kubectl and from a pod.
-pub fn services_lead_where_they_should(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn services_lead_where_they_should(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], ASKED)?;
     kubectl.run(&["rollout", "status", "deployment/echo", "--timeout=120s"])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asker", "--timeout=120s"])?;
@@ -184,8 +184,8 @@ fn port_holder(pod: &str, node: &str, class: &str) -> String {
 
 /// Aim: pods that avoid each other are apart, and an important pod gets the place of a lesser one. Method: three
 /// replicas on two workers; two pods that want the same port of one worker.
-pub fn pods_keep_apart_and_make_room(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn pods_keep_apart_and_make_room(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], APART)?;
     eventually(DEADLINE, "two pods apart and one that waits", || {
         let pods = get(&kubectl, &["pods", "-l", "app=apart"])?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl, storage_driver::StorageDriver};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 const NODE: &str = "agent-1";
 const DRIVER: &str = "driver.example";
@@ -88,10 +88,10 @@ fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
 
 /// Aim: volumes of a driver are attached, shown to a pod and taken back, in that order. Method: a driver that notes what it is
 /// asked, and in the place of its controller a patch that says that the volume is attached.
-pub fn a_driver_brings_volumes(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
-    let volumes = shared.cluster.node(NODE).join("driven");
-    let driver = StorageDriver::start(&shared.cluster.records(), NODE, DRIVER, &volumes)?;
+pub fn a_driver_brings_volumes(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
+    let volumes = fixture.cluster.node(NODE).join("driven");
+    let driver = StorageDriver::start(&fixture.cluster.records(), NODE, DRIVER, &volumes)?;
     let drivers = || Ok::<_, anyhow::Error>(kubectl.get(&["csinode", NODE])?["spec"]["drivers"].clone());
     let known = eventually(DEADLINE, "the driver registers", || Ok(Some(drivers()?).filter(|drivers| drivers[0].is_object())))?;
     ensure!(known[0]["nodeID"] == "the-node" && known[0]["allocatable"]["count"] == 7, "{known}");
@@ -137,12 +137,12 @@ pub fn a_driver_brings_volumes(shared: &Shared) -> Result<()> {
 
 /// Aim: what one container mounts others see, as drivers need it. Method: a pod that runs waits for a file
 /// in a mount that another one makes later.
-pub fn mounts_are_passed_on(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn mounts_are_passed_on(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], TAKER)?;
     kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/taker", "--timeout=120s"])?;
     // Containers go on while the kubelet starts again, and must not be cut off by it.
-    shared.cluster.act("crash", NODE)?;
+    fixture.cluster.act("crash", NODE)?;
     kubectl.run_with(&["apply", "-f", "-"], GIVER)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/taker", "--timeout=120s"])?;
     kubectl

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::{cluster::eventually, registry};
 
-use super::{DEADLINE, Shared, features::USER_NAMESPACES};
+use super::{DEADLINE, Fixture, features::USER_NAMESPACES};
 
 const POD: &str = r#"
 apiVersion: v1
@@ -31,8 +31,8 @@ spec:
 /// Aim: root in such a pod is root for its own files and volumes, and nobody on the node. Method: what it wrote, and what the
 /// node shows it, belongs to root there; its processes belong to a user on the machine that has no account. What the pod may
 /// use as a whole, each container may.
-pub fn root_in_a_pod_is_nobody_on_the_node(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn root_in_a_pod_is_nobody_on_the_node(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], POD)?;
     if USER_NAMESPACES.is_refused(&kubectl, "nobody")? {
         return kubectl.run(&["delete", "pod", "nobody"]).map(drop);
@@ -52,7 +52,7 @@ pub fn root_in_a_pod_is_nobody_on_the_node(shared: &Shared) -> Result<()> {
     let class = kubectl.run(&["get", "pod", "nobody", "-o", "jsonpath={.status.qosClass} {.spec.resources.requests.memory}"])?;
     ensure!(class == "Guaranteed 64Mi", "{class}");
     for (node, folder) in [("agent-1", "agent"), ("server-2", "store")] {
-        let folder = shared.cluster.node(node).join(folder);
+        let folder = fixture.cluster.node(node).join(folder);
         let mode = fs::metadata(&folder).with_context(|| format!("look at {}", folder.display()))?.permissions().mode() & 0o777;
         ensure!(mode == 0o700, "other users of the machine may look into {}: {mode:o}", folder.display());
     }
@@ -80,8 +80,8 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:node
 /// Aim: an image that needs a password is for pods that have it, also when it is on their node already. Method: a pod with the
 /// password brings it there, then another without it wants it. A service account may have the password as well. Once the node itself
 /// has it, any pod runs.
-pub fn a_private_image_is_for_who_may_pull_it(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_private_image_is_for_who_may_pull_it(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     let (host, (user, password)) = (registry::private_host(), registry::USER);
     let auth = BASE64_STANDARD.encode(format!("{user}:{password}"));
     let secret = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
@@ -107,7 +107,7 @@ pub fn a_private_image_is_for_who_may_pull_it(shared: &Shared) -> Result<()> {
         pod("accounted", "").replace("agent-2", "agent-1").replace("imagePull", "serviceAccountName: puller, imagePull");
     kubectl.run_with(&["create", "-f", "-"], &accounted)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/accounted", "--timeout=120s"])?;
-    fs::write(shared.cluster.folder().join(registry::NODES_MAY), "")?;
+    fs::write(fixture.cluster.folder().join(registry::NODES_MAY), "")?;
     kubectl.run_with(&["create", "-f", "-"], &pod("trusted", "").replace("agent-2", "agent-1"))?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/trusted", "--timeout=120s"])?;
     kubectl.run_with(&["delete", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
@@ -130,8 +130,8 @@ spec:
 
 /// Aim: a pod that is to be fenced in by another runtime never runs without its fence. Method: the node has no such runtime, and
 /// says so.
-pub fn a_pod_waits_for_its_runtime(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn a_pod_waits_for_its_runtime(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
     let said = "no runtime for \"gvisor\" is configured";
     eventually(DEADLINE, "the node says what it lacks", || {

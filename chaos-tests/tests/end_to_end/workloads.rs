@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Shared};
+use super::{DEADLINE, Fixture};
 
 const NAMESPACE: &str = "workloads";
 /// Everything at once: what comes up in parallel takes no longer than the slowest.
@@ -27,13 +27,13 @@ fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
 
 /// Aim: each kind does what its users rely on. Method: one manifest with all of them, then each looked at, changed and
 /// looked at again.
-pub fn workloads_do_what_they_say(shared: &Shared) -> Result<()> {
-    let kubectl = shared.kubectl()?;
+pub fn workloads_do_what_they_say(fixture: &Fixture) -> Result<()> {
+    let kubectl = fixture.kubectl()?;
     kubectl.run(&["create", "namespace", NAMESPACE])?;
     kubectl.run_with(&["-n", NAMESPACE, "apply", "-f", "-"], ALL)?;
     jobs_end(&kubectl)?;
     sets_roll(&kubectl)?;
-    let kept = files_outlive_pods(shared, &kubectl)?;
+    let kept = files_outlive_pods(fixture, &kubectl)?;
     budgets_and_endpoints_follow(&kubectl)?;
     a_failed_rollout_is_undone(&kubectl)?;
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"])?;
@@ -42,7 +42,7 @@ pub fn workloads_do_what_they_say(shared: &Shared) -> Result<()> {
 
 /// Aim: a claim without a class gets room on its pod's node for as long as it is there. Method: a file is written, its pod
 /// deleted, and read by the next one. Returns the folder, as the host sees it.
-fn files_outlive_pods(shared: &Shared, kubectl: &Kubectl) -> Result<PathBuf> {
+fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     run(kubectl, &["exec", "web-0", "--", "sh", "-c", "echo kept > /data/file"])?;
     let before = get(kubectl, &["pod", "web-0"])?;
     run(kubectl, &["delete", "pod", "web-0"])?;
@@ -59,7 +59,7 @@ fn files_outlive_pods(shared: &Shared, kubectl: &Kubectl) -> Result<PathBuf> {
     let path = run(kubectl, &["get", "pv", &volume, "-o", "jsonpath={.spec.local.path}"])?;
     let within = path.strip_prefix("/var/lib/kubelet/").with_context(|| format!("{path} is not the kubelet's"))?;
     let node = before["spec"]["nodeName"].as_str().context("no node")?;
-    let folder = shared.cluster.node(node).join("agent/kubelet").join(within);
+    let folder = fixture.cluster.node(node).join("agent/kubelet").join(within);
     ensure!(folder.join("file").exists(), "{} has no file", folder.display());
     Ok(folder)
 }

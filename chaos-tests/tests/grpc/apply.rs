@@ -1,8 +1,6 @@
 //! The commands that read manifests or change objects.
 
-#[path = "apply/kubectl.rs"]
 mod kubectl;
-#[path = "apply/workloads.rs"]
 mod workloads;
 
 use std::process::Command;

@@ -2,15 +2,10 @@
 //!
 //! The table of [`cases`] runs once for each protocol and encoding, each time in a namespace of its own.
 
-#[path = "parity/apply_many.rs"]
 mod apply_many;
-#[path = "parity/cases.rs"]
 mod cases;
-#[path = "parity/protocol.rs"]
 mod protocol;
-#[path = "parity/reads.rs"]
 mod reads;
-#[path = "parity/transports.rs"]
 mod transports;
 
 use anyhow::{Context, Result, ensure};
@@ -21,7 +16,7 @@ use serde_json::{Value, json};
 use self::{cases::Case, transports::Run};
 use crate::{
     Test,
-    server::{self, Server},
+    grpc::server::{self, Server},
 };
 
 pub const TESTS: &[(&str, Test)] = &[("grpc_behaves_like_rest", parity)];
@@ -84,6 +79,10 @@ fn mask(value: &mut Value) {
         Value::Array(items) => {
             items.retain(|item| item.get("manager").is_none_or(|manager| manager == "test" || manager == "other"));
             items.iter_mut().for_each(mask);
+            // The server orders `managedFields` by their times, in whole seconds.
+            if items.iter().all(|item| item.get("manager").is_some()) {
+                items.sort_by_key(Value::to_string);
+            }
         }
         Value::Object(members) => {
             // Controllers write these statuses concurrently.

@@ -1,12 +1,8 @@
 //! The commands that work with pods and nodes, compared with kubectl on one cluster that runs `pods/objects.yaml`.
 
-#[path = "pods/describe.rs"]
 mod describe;
-#[path = "pods/nodes.rs"]
 mod nodes;
-#[path = "pods/streams.rs"]
 mod streams;
-#[path = "pods/terminal.rs"]
 mod terminal;
 
 use std::process::Command;

@@ -17,7 +17,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::{
     Test,
-    server::{self, Server, audited, fails, request, wait},
+    grpc::server::{self, Server, audited, fails, request, wait},
 };
 
 pub const TESTS: &[(&str, Test)] = &[("logs_exec_attach_and_port_forward", streams)];

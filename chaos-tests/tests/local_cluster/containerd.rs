@@ -18,7 +18,7 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::registries::Registry;
+use super::registries::Registry;
 
 pub const TESTS: &[(&str, crate::Test)] = &[("pods_run_and_survive_restarts_of_containerd", all)];
 

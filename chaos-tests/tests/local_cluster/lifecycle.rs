@@ -1,12 +1,19 @@
 //! `up`, `status`, `list` and `down`, and how they fail.
 
+use std::{path::Path, process::Command};
+
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host};
+use kontiki_chaos_tests::{
+    cluster::{eventually, text},
+    host::{DEADLINE, Host},
+};
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("commands_report_a_missing_a_running_and_a_stopped_cluster", commands_report_a_missing_a_running_and_a_stopped_cluster),
     ("up_prints_the_error_of_a_process_that_keeps_exiting", up_prints_the_error_of_a_process_that_keeps_exiting),
     ("a_damaged_kubeconfig_is_refused_before_anything_starts", a_damaged_kubeconfig_is_refused_before_anything_starts),
+    ("logs_hold_no_join_token", logs_hold_no_join_token),
+    ("version_names_the_commit", version_names_the_commit),
 ];
 
 const UP: [&str; 5] = ["up", "--servers", "1", "--agents", "1"];
@@ -71,4 +78,29 @@ fn a_damaged_kubeconfig_is_refused_before_anything_starts(host: &Host) -> Result
     let error = failure(host.kontiki(&UP))?;
     ensure!(error.contains(&kubeconfig.display().to_string()) && !host.state().exists(), "{error}");
     Ok(std::fs::remove_file(kubeconfig)?)
+}
+
+fn logs_hold_no_join_token(host: &Host) -> Result<()> {
+    host.kontiki(&UP)?;
+    let log = host.state().join("nodes/server-1/server.log");
+    eventually(DEADLINE, "the first server reports the new cluster", || {
+        Ok(std::fs::read_to_string(&log)?.contains("kontiki agent --join").then_some(()))
+    })?;
+    let found = Command::new("grep").args(["-rE", "--include=*.log", r"K1(\.[0-9a-f]+){3}"]).arg(host.state()).output()?;
+    ensure!(found.status.code() == Some(1), "{:?}", text(&found));
+    Ok(())
+}
+
+fn version_names_the_commit(host: &Host) -> Result<()> {
+    let printed = host.kontiki(&["--version"])?;
+    let prefix = concat!("kontiki ", env!("CARGO_PKG_VERSION"), " (commit ");
+    let commit = printed.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(")\n")).context(printed.clone())?;
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.git");
+    let expected = if repository.exists() {
+        text(&Command::new("git").env("GIT_DIR", repository).args(["log", "-1", "--format=%H", commit]).output()?)?
+    } else {
+        "unknown".to_owned()
+    };
+    ensure!(commit.len() >= 7 && expected.starts_with(commit), "{printed}");
+    Ok(())
 }

@@ -19,7 +19,8 @@ use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 
-use crate::{init, wait};
+use super::init;
+use crate::wait;
 
 const QUICK: &str = "--disable-agent --scan-interval 300ms --scale-down-delay-after-add 0s \
                      --initial-node-group-backoff-duration 200ms --max-node-group-backoff-duration 200ms";

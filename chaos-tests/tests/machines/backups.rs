@@ -8,7 +8,8 @@ use nix::sys::signal::Signal;
 use rand::RngCore;
 use serde_json::Value;
 
-use crate::{init, rows, wait, wait_healthy};
+use super::{init, rows, wait_healthy};
+use crate::wait;
 
 const VIP: &str = "192.0.2.100";
 const DIRECTORY: &str = "/var/lib/kontiki/backups";

@@ -6,14 +6,15 @@ use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use kontiki_chaos_tests::{
     host::{Host, TINY},
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     machine::Machine,
     tiny_image::TinyImage,
 };
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use crate::{init, rows, wait, wait_healthy};
+use super::{init, rows, wait_healthy};
+use crate::wait;
 
 const SHORT: &str = "--certificate-lifetime 9s";
 
@@ -31,7 +32,7 @@ pub fn renewal(host: &Host) -> Result<()> {
         first.kontiki(&format!("token delete {}", token[0]))?;
     }
 
-    let old = Kubectl::new(programs().last().context("no kubectl")?, &host.write("old", fs::read(first.kubeconfig())?)?);
+    let old = Kubectl::new(&program()?, &host.write("old", fs::read(first.kubeconfig())?)?);
     wait_past(last_expiry(&first)?)?;
     ensure!(old.run(&["get", "nodes"]).is_err(), "an expired kubeconfig works");
     runs_a_pod(&first, "renewed")?;

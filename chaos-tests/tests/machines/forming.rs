@@ -11,14 +11,15 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     host::Host,
-    kubectl::{Kubectl, programs},
+    kubectl::{Kubectl, program},
     machine::Machine,
     registry::test_files,
 };
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::{init, wait, wait_healthy};
+use super::{init, wait_healthy};
+use crate::wait;
 
 const NGINX: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/nginx.yaml");
 const SECRET: &str = "a-value-that-must-not-be-on-disk";
@@ -164,7 +165,7 @@ fn manifests_are_kept_applied(kubectl: &Kubectl, server: &Machine<'_>) -> Result
 
 fn a_colleague_gets_a_kubeconfig(host: &Host, server: &Machine<'_>) -> Result<()> {
     let path = host.write("carol.kubeconfig", server.kontiki("kubeconfig create carol --group dev --group ops --ttl 1h")?)?;
-    let carol = Kubectl::new(programs().last().context("no kubectl")?, &path);
+    let carol = Kubectl::new(&program()?, &path);
     let user = carol.run(&["auth", "whoami", "-o=jsonpath={.status.userInfo.username} {.status.userInfo.groups}"])?;
     ensure!(user == r#"carol ["dev","ops","system:authenticated"]"#, "{user}");
     for command in ["token create", "member list", "member remove server-3"] {

@@ -10,7 +10,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_chaos_tests::{host::Host, kubectl::Kubectl, machine::Machine};
 use nix::sys::signal::Signal;
 
-use crate::{init, rows, wait, wait_healthy};
+use super::{init, rows, wait_healthy};
+use crate::wait;
 
 const VIP: &str = "192.0.2.100";
 /// Bounds the load.

@@ -4,7 +4,8 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{host::Host, machine::Machine};
 use nix::sys::signal::Signal;
 
-use crate::{init, rows, wait, wait_healthy};
+use super::{init, rows, wait_healthy};
+use crate::wait;
 
 pub fn refused_joins(host: &Host) -> Result<()> {
     let (mut server, mut agent) = (Machine::new(host, "server", 1)?, Machine::new(host, "agent", 2)?);

@@ -13,7 +13,8 @@ use kontiki_chaos_tests::{cluster::text, host::Host, machine::Machine, registry:
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::{init, rows, wait, wait_healthy};
+use super::{init, rows, wait_healthy};
+use crate::wait;
 
 const FILE: &str = "server/pki/encryption.yaml";
 const ROTATE: &str = "secrets rotate-key";

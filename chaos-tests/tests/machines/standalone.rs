@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::text, host::Host, kubectl::Kubectl, machine::Machine};
 use nix::sys::signal::Signal;
 
-use crate::{init, wait};
+use super::init;
+use crate::wait;
 
 const EXAMPLE: &str = include_str!("../../../examples/process.yaml");
 const SERVER: &str = "--disable-scheduler --disable-controllers --enable-process-runtime --process-hidden-paths /etc/private";

@@ -12,7 +12,8 @@ use kontiki_chaos_tests::{
 };
 use serde_json::json;
 
-use crate::{released_binary, wait};
+use super::released_binary;
+use crate::wait;
 
 pub const TESTS: &[(&str, Test)] = &[("up_keeps_the_data_and_the_workloads", up_keeps_the_data_and_the_workloads)];
 

@@ -19,7 +19,8 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::{explicit::Explicit, released_binary, wait};
+use super::released_binary;
+use crate::{explicit::Explicit, wait};
 
 pub const TESTS: &[(&str, Test)] = &[("no_write_is_lost_and_no_pod_restarts", no_write_is_lost_and_no_pod_restarts)];
 

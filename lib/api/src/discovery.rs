@@ -257,14 +257,15 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_those_of_kubernetes() {
+    #[ignore = "needs the Kubernetes reference documents"]
+    fn documents_match_the_kubernetes_reference() {
         for (group, version) in registry::group_versions() {
             let mut ours = serde_json::to_value(api_resource_list(&registry::with_custom(&[]), group, version).unwrap()).unwrap();
             let file = match group {
                 "" => "api__v1.json".to_owned(),
                 group => format!("apis__{group}__{version}.json"),
             };
-            let Some(mut theirs) = reference::discovery(&file) else { return };
+            let mut theirs = reference::discovery(&file);
             for document in [&mut ours, &mut theirs] {
                 document["resources"] = sorted(document["resources"].take(), "name");
                 for entry in document["resources"].as_array_mut().unwrap() {
@@ -277,7 +278,7 @@ mod tests {
             }
             assert_eq!(ours, theirs);
             if !group.is_empty() {
-                let mut theirs = reference::discovery(&format!("apis__{group}.json")).unwrap();
+                let mut theirs = reference::discovery(&format!("apis__{group}.json"));
                 theirs["versions"].as_array_mut().unwrap().retain(is_stable);
                 assert_eq!(api_group(&registry::with_custom(&[]), group), Some(theirs));
             }
@@ -292,9 +293,10 @@ mod tests {
     }
 
     #[test]
-    fn the_aggregated_form_is_that_of_kubernetes() {
+    #[ignore = "needs the Kubernetes reference documents"]
+    fn aggregated_documents_match_the_kubernetes_reference() {
         let ours = aggregated(&registry::with_custom(&[]), false, "v2");
-        let Some(mut theirs) = reference::discovery("aggregated_v2.json") else { return };
+        let mut theirs = reference::discovery("aggregated_v2.json");
         let groups = theirs["items"].as_array_mut().unwrap();
         for group in groups.iter_mut() {
             group["versions"].as_array_mut().unwrap().retain(is_stable);

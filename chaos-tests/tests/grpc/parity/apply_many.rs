@@ -6,7 +6,7 @@ use kontiki_proto::api::{self as pb, apply_many_response::Result as Applied};
 use serde_json::{Value, json};
 
 use super::cases::{crd, grant, object};
-use crate::server::{Server, apply_request, audited, json_object, kubernetes_status, request, resource, wait};
+use crate::grpc::server::{Server, apply_request, audited, json_object, kubernetes_status, request, resource, wait};
 
 const NAMESPACE: &str = "many";
 

@@ -12,7 +12,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::cases::{MAPS, object};
-use crate::server::{Server, fails, json_object, request, resource};
+use crate::grpc::server::{Server, fails, json_object, request, resource};
 
 pub async fn check(server: &Server) -> Result<()> {
     invalid_fields(server).await?;

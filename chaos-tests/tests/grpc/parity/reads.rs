@@ -16,7 +16,7 @@ use super::{
     cases::{MAPS, WIDGETS, object},
     transports::{PROTOBUF, ProtobufList, from_struct, unwrap_envelope},
 };
-use crate::server::{Server, audited, fails, request, resource};
+use crate::grpc::server::{Server, audited, fails, request, resource};
 
 const NAMESPACE: &str = "reads";
 const PATH: &str = "/api/v1/namespaces/reads/configmaps";

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::cases::{Case, Verb};
-use crate::server::{self, Server, audited};
+use crate::grpc::server::{self, Server, audited};
 
 pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 

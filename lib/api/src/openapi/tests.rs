@@ -32,10 +32,11 @@ fn file(group: &str, version: &str) -> String {
 
 /// Aim: field by field, our types are those of v1.36. Method: what we render against its documents.
 #[test]
-fn types_are_those_of_kubernetes() {
+#[ignore = "needs the Kubernetes reference documents"]
+fn types_match_the_kubernetes_reference() {
     let mut differences: Vec<String> = Vec::new();
     for (group, version) in registry::group_versions() {
-        let Some(theirs) = reference::openapi(&file(group, version)) else { return };
+        let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (name, schema) in ours["components"]["schemas"].as_object().unwrap() {
             let (mut ours, mut theirs) = (schema.clone(), theirs["components"]["schemas"][name].clone());
@@ -55,9 +56,10 @@ fn types_are_those_of_kubernetes() {
 }
 
 #[test]
-fn operations_are_those_of_kubernetes() {
+#[ignore = "needs the Kubernetes reference documents"]
+fn operations_match_the_kubernetes_reference() {
     for (group, version) in registry::group_versions() {
-        let Some(theirs) = reference::openapi(&file(group, version)) else { return };
+        let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (path, item) in ours["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap().iter().filter(|(method, _)| *method != "parameters") {
@@ -84,9 +86,10 @@ fn operations_are_those_of_kubernetes() {
 const ABSENT: [(&str, &str); 1] = [("/watch/", "deprecated since 1.5: lists take the parameter watch")];
 
 #[test]
-fn every_path_and_method_of_kubernetes_is_ours() {
+#[ignore = "needs the Kubernetes reference documents"]
+fn paths_and_methods_match_the_kubernetes_reference() {
     for (group, version) in registry::group_versions() {
-        let Some(theirs) = reference::openapi(&file(group, version)) else { return };
+        let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (path, item) in theirs["paths"].as_object().unwrap() {
             // With a slash at the end it is the group version's own discovery document.

@@ -368,10 +368,11 @@ mod tests {
     /// Aim: kubectl finds what it finds on a real v1.36 server. Method: both directions, our entries
     /// against its discovery documents of every stable version.
     #[test]
-    fn entries_are_those_of_kubernetes() {
+    #[ignore = "needs the Kubernetes reference documents"]
+    fn entries_match_the_kubernetes_reference() {
         for (group, version) in group_versions() {
             let file = if group.is_empty() { "api__v1.json".to_owned() } else { format!("apis__{group}__{version}.json") };
-            let Some(theirs) = reference::discovery(&file) else { return };
+            let theirs = reference::discovery(&file);
             let ours = serde_json::to_value(crate::discovery::api_resource_list(&with_custom(&[]), group, version)).unwrap();
             let lines = |document: &Value| -> Vec<String> {
                 let mut lines: Vec<_> = document["resources"].as_array().unwrap().iter().map(line).collect();
@@ -384,8 +385,9 @@ mod tests {
     }
 
     #[test]
-    fn every_stable_group_version_is_served_in_the_order_of_kubernetes() {
-        let Some(theirs) = reference::discovery("apis.json") else { return };
+    #[ignore = "needs the Kubernetes reference documents"]
+    fn group_versions_and_their_order_match_the_kubernetes_reference() {
+        let theirs = reference::discovery("apis.json");
         let groups = theirs["groups"].as_array().unwrap().iter().flat_map(|group| {
             let name = group["name"].as_str().unwrap().to_owned();
             group["versions"].as_array().unwrap().iter().map(move |entry| (name.clone(), entry["version"].as_str().unwrap()))

@@ -1,5 +1,4 @@
 //! Tests of members that serve clients and peers on Unix sockets instead of TCP ports.
-#![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -13,11 +12,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-mod common;
-use common::{Running, own_address};
-#[path = "common/certificates.rs"]
-mod certificates;
-use certificates::certificates;
+use crate::certificates::certificates;
+use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

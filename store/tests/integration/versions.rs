@@ -1,6 +1,5 @@
 //! Tests of clusters whose members support different log versions: the cluster upgrades once the last member does, and then
 //! rejects older members.
-#![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -11,8 +10,7 @@ use kontiki_store::log_version::TooOld;
 use kontiki_store::service::identity::{self, Begin};
 use kontiki_store::{ClusterState, Handle, LogVersion, Options, Service, StartError};
 
-mod common;
-use common::{Running, own_address};
+use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const OLD: LogVersion = LogVersion::FIRST;

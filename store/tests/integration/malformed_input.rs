@@ -1,5 +1,4 @@
 //! Tests that a member rejects malformed input and keeps serving other clients.
-#![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,11 +17,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 use tower::Service;
 
-mod common;
-use common::Running;
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::{channel, member, within};
+use crate::common::Running;
+use crate::single_member::{channel, member, within};
 
 /// How long garbage waits for an answer that need not come.
 const PATIENCE: Duration = Duration::from_millis(200);

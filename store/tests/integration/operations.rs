@@ -1,6 +1,5 @@
 //! Tests of operator tasks on running members, without TLS: joins and removals, snapshots, quotas, users, `--force-new-cluster`,
 //! and the HTTP endpoints.
-#![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,8 +18,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use wire_pb::change_membership_request::Change;
 
-mod common;
-use common::{Running, own_address};
+use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

@@ -1,5 +1,4 @@
 //! Tests of users and tokens in multi-member clusters: every member sees the changes that any member has acknowledged.
-#![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,13 +23,8 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
-mod common;
-use common::{Running, own_address};
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::{channel, within};
-#[path = "common/certificates.rs"]
-mod certificates;
+use crate::common::{Running, own_address};
+use crate::single_member::{channel, within};
 
 /// How often something is done through one member and looked at through the other: a member is behind for a moment only.
 const TIMES: usize = 20;
@@ -128,7 +122,7 @@ async fn users_and_tokens_of_one_member_are_known_to_the_next_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_that_nobody_knows_refuses_a_watch_and_not_its_stream() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let way = channel(&member).await;
     begin_users(&way).await;
     let mut stream = watches(&way, "letters.7").await;
@@ -296,13 +290,13 @@ async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> Str
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gateway_says_that_a_certificate_names_no_user_there() {
     let folder = tempfile::tempdir().unwrap();
-    let files = certificates::certificates(folder.path(), &["localhost"]);
+    let files = crate::certificates::certificates(folder.path(), &["localhost"]);
     let secure = |options: &mut Options| {
         *options = options.clone().with_client_tls(files.clone());
         options.certificates_name_users = true;
         options.bcrypt_cost = 4;
     };
-    let member = single_member::member_with(&folder, secure).await;
+    let member = crate::single_member::member_with(&folder, secure).await;
     for (path, body) in [
         ("auth/user/add", r#"{"name":"root","password":"secret"}"#),
         ("auth/role/add", r#"{"name":"root"}"#),

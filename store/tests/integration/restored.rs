@@ -1,5 +1,4 @@
 //! Tests of clusters restored from snapshots: repeatedly, as after a second incident, and inconsistently across members.
-#![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -10,8 +9,7 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Options, Service, StartError, backup};
 
-mod common;
-use common::{Running, own_address};
+use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

@@ -1,5 +1,4 @@
 //! Tests of a member whose files were corrupted or lost.
-#![allow(clippy::unwrap_used)]
 
 use std::fs;
 use std::net::SocketAddr;
@@ -14,11 +13,8 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{ClusterState, Options, Service, StartError};
 
-mod common;
-#[path = "common/members.rs"]
-mod members;
-use common::{Running, own_address};
-use members::Cluster;
+use crate::common::{Running, own_address};
+use crate::members::Cluster;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const KEYS: usize = 400;

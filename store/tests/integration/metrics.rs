@@ -1,5 +1,4 @@
 //! Tests that a member exports every metric of etcd 3.6, and that the values reflect its activity.
-#![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
@@ -11,11 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Request;
 use tonic::transport::Channel;
 
-mod common;
-use common::Running;
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::{channel, member, within};
+use crate::common::Running;
+use crate::single_member::{channel, member, within};
 
 /// What etcd 3.6 shows once a member has answered a read, a write and a check, by what the names begin with.
 const ETCDS: [(&str, &str); 14] = [

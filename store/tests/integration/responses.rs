@@ -1,5 +1,4 @@
 //! Tests of response details that etcd's own suites and tools depend on.
-#![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::error::Error;
@@ -16,20 +15,17 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-mod common;
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::within;
+use crate::single_member::within;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let mut granted = Vec::new();
     for _ in 0..10 {
         granted.push(member.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().id);
     }
-    let mut client = LeaseClient::new(single_member::channel(&member).await);
+    let mut client = LeaseClient::new(crate::single_member::channel(&member).await);
     let listed = within(client.lease_leases(pb::LeaseLeasesRequest {})).await.unwrap().into_inner().leases;
     assert_eq!(listed.iter().map(|lease| lease.id).collect::<Vec<_>>(), granted);
 }
@@ -37,7 +33,7 @@ async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compaction_changes_nothing_of_the_hash_at_its_revision() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     for _ in 0..3 {
         for value in ["a", "b", "c"] {
             let put = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
@@ -55,7 +51,7 @@ async fn a_compaction_changes_nothing_of_the_hash_at_its_revision() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hash_of_history_is_etcds() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let put = |key: &'static str, value: &'static str| {
         Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
     };
@@ -98,7 +94,7 @@ async fn the_hash_of_history_is_etcds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alarm_of_no_kind_is_none() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let alarm = |action: AlarmAction, alarm: pb::AlarmType| {
         member.alarm(pb::AlarmRequest { action: action.into(), member_id: 7, alarm: alarm.into() })
     };
@@ -110,7 +106,7 @@ async fn an_alarm_of_no_kind_is_none() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_transactions_within_others_tell_no_revision() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
     let range = Request::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
     let of = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
@@ -126,7 +122,8 @@ async fn members_and_transactions_within_others_tell_no_revision() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browsers_are_told_whose_pages_may_call() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member_with(&folder, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
+    let member =
+        crate::single_member::member_with(&folder, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
     let ask = async |method: &str, path: &str, origin: &str| {
         let mut stream = tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
         let request = format!("{method} {path} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
@@ -143,8 +140,8 @@ async fn browsers_are_told_whose_pages_may_call() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_and_hash_follow_writes_and_defragmenting_changes_no_key() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member_with(&folder, |options| options.quota_bytes = 1 << 30).await;
-    let mut client = MaintenanceClient::new(single_member::channel(&member).await);
+    let member = crate::single_member::member_with(&folder, |options| options.quota_bytes = 1 << 30).await;
+    let mut client = MaintenanceClient::new(crate::single_member::channel(&member).await);
     let mut hashes = Vec::new();
     for value in ["a", "b"] {
         member.put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).await.unwrap();
@@ -164,8 +161,8 @@ async fn status_and_hash_follow_writes_and_defragmenting_changes_no_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reflection_names_the_services_and_describes_their_methods() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
-    let mut client = ServerReflectionClient::new(single_member::channel(&member).await);
+    let member = crate::single_member::member(&folder).await;
+    let mut client = ServerReflectionClient::new(crate::single_member::channel(&member).await);
     let questions = [MessageRequest::ListServices(String::new()), MessageRequest::FileContainingSymbol("etcdserverpb.KV".into())];
     let questions = questions.map(|question| ServerReflectionRequest { host: String::new(), message_request: Some(question) });
     let mut answers = within(client.server_reflection_info(futures::stream::iter(questions))).await.unwrap().into_inner();
@@ -183,8 +180,9 @@ async fn reflection_names_the_services_and_describes_their_methods() {
 async fn requests_are_bounded_as_the_options_say() {
     let folder = tempfile::tempdir().unwrap();
     let member =
-        single_member::member_with(&folder, |options| (options.txn_operations_max, options.request_bytes_max) = (2, 2000)).await;
-    let mut client = KvClient::new(single_member::channel(&member).await);
+        crate::single_member::member_with(&folder, |options| (options.txn_operations_max, options.request_bytes_max) = (2, 2000))
+            .await;
+    let mut client = KvClient::new(crate::single_member::channel(&member).await);
     let put =
         |key: u8, bytes: usize| pb::PutRequest { key: vec![key].into(), value: vec![0; bytes].into(), ..Default::default() };
     let operation = |key: u8| pb::RequestOp { request: Some(Request::RequestPut(put(key, 1))) };

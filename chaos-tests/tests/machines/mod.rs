@@ -2,47 +2,26 @@
 //!
 //! Set `KONTIKI_TEST_LOGS` to a directory to keep the machines' logs.
 
-#[path = "machines/autoscaler.rs"]
 mod autoscaler;
-#[path = "machines/backups.rs"]
 mod backups;
-#[path = "machines/certificates.rs"]
 mod certificates;
-#[path = "common/explicit.rs"]
-mod explicit;
-#[path = "machines/explicit_flags.rs"]
 mod explicit_flags;
-#[path = "machines/forming.rs"]
 mod forming;
-#[path = "machines/members.rs"]
 mod members;
-#[path = "machines/refusals.rs"]
 mod refusals;
-#[path = "machines/released.rs"]
 mod released;
-#[path = "machines/scale.rs"]
 mod scale;
-#[path = "machines/secrets.rs"]
 mod secrets;
-#[path = "machines/standalone.rs"]
 mod standalone;
-
-use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, eventually},
-    host::{DEADLINE, Host},
-    kubectl::programs,
     machine::Machine,
-    registry::test_files,
     s3::seaweedfs,
+    suites::{Case, Test},
 };
-use libtest_mimic::{Arguments, Failed, Trial};
 
-type Test = fn(&Host) -> Result<()>;
-
-const S3_TEST: &str = "backups_go_to_s3_on_schedule_and_come_back";
+use crate::wait;
 
 const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
@@ -56,31 +35,14 @@ const TESTS: &[(&str, Test)] = &[
     ("explicit_flags_get_clear_refusals_and_warnings", explicit_flags::limits),
     ("the_scheduler_and_the_controllers_run_alone", standalone::scheduler_and_controllers),
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
-    (S3_TEST, backups::s3),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
 ];
 
-fn main() -> ExitCode {
-    let can_run = binary().is_some() && test_files().is_some() && nix::unistd::geteuid().is_root() && !programs().is_empty();
-    if !can_run {
-        eprintln!("skipped: these tests need root and kubectl, and are run by `make end-to-end`");
-        if std::env::var_os("CI").is_some() {
-            eprintln!("in CI a skip is a failure");
-            return ExitCode::FAILURE;
-        }
-    }
-    let trial = |(name, test): (&str, Test)| {
-        let run = move || Host::isolated(test).map_err(|error| Failed::from(format!("{error:#}")));
-        let lacks_s3 = name == S3_TEST && seaweedfs().is_none() && std::env::var_os("CI").is_none();
-        Trial::test(name, run).with_ignored_flag(!can_run || lacks_s3)
-    };
-    libtest_mimic::run(&Arguments::from_args(), TESTS.iter().copied().map(trial).collect()).exit_code()
-}
-
-/// Waits until `check` succeeds.
-fn wait<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    eventually(DEADLINE, what, || check().map(Some))
+pub fn cases() -> Vec<Case> {
+    let s3 = Case::new("backups_go_to_s3_on_schedule_and_come_back", backups::s3)
+        .skip_if(seaweedfs().is_none().then_some("needs SeaweedFS, which `make end-to-end` fetches on x86-64"));
+    TESTS.iter().map(|&(name, test)| Case::new(name, test)).chain([s3]).collect()
 }
 
 /// Creates a cluster, and returns the arguments that its first server prints for a further server and for an agent.

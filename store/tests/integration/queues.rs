@@ -1,5 +1,4 @@
 //! Tests of locks, elections and watch progress notifications, as clients of a single member see them.
-#![allow(clippy::unwrap_used)]
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::v3electionpb::election_client::ElectionClient;
@@ -15,16 +14,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-mod common;
-use common::Running;
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::within;
+use crate::common::Running;
+use crate::single_member::within;
 
 /// A member and a way to it.
 async fn member(folder: &tempfile::TempDir) -> (Running, Channel) {
-    let handle = single_member::member(folder).await;
-    let channel = single_member::channel(&handle).await;
+    let handle = crate::single_member::member(folder).await;
+    let channel = crate::single_member::channel(&handle).await;
     (handle, channel)
 }
 

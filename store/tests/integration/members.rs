@@ -6,10 +6,8 @@ use std::time::Duration;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options, Service, StartError, TlsFiles};
 
+use crate::certificates::certificates;
 use crate::common::{Running, own_address};
-
-mod certificates;
-use certificates::certificates;
 
 /// Ten times what a failover should take.
 pub const DEADLINE: Duration = Duration::from_secs(10);

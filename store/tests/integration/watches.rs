@@ -1,5 +1,4 @@
 //! Tests of watches on different keys over one stream: those whose keys are rarely written cost nothing and miss no event.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,11 +19,8 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-mod common;
-use common::{Running, own_address};
-#[path = "common/single_member.rs"]
-mod single_member;
-use single_member::within;
+use crate::common::{Running, own_address};
+use crate::single_member::within;
 
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -34,7 +30,7 @@ struct Stream {
 impl Stream {
     /// With watches that have begun, named 0, 1 and so on.
     async fn of(member: &Running, watches: Vec<pb::WatchCreateRequest>) -> Self {
-        Self::over(single_member::channel(member).await, watches).await
+        Self::over(crate::single_member::channel(member).await, watches).await
     }
 
     async fn over(channel: Channel, watches: Vec<pb::WatchCreateRequest>) -> Self {
@@ -83,7 +79,7 @@ async fn each_watch_hears_of_its_own_keys_before_any_progress_beyond_them() {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let single = (0..20).map(|number| (format!("k/{number}"), String::new()));
     let wide = [("k/1", "k/2"), ("k/15", "k/3"), ("k/", "k0"), ("other", "")].map(|(key, end)| (key.to_owned(), end.to_owned()));
     let wanted: Vec<_> = single.chain(wide).collect();
@@ -123,7 +119,7 @@ async fn each_watch_hears_of_its_own_keys_before_any_progress_beyond_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_watch_outlives_the_history_that_had_nothing_for_it() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let notified = pb::WatchCreateRequest { progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![notified]).await;
     // More than is kept in memory.
@@ -159,7 +155,7 @@ async fn a_starved_watch_that_a_compaction_passes_hears_all_or_is_told_so() {
     const PUTS: i64 = 50;
     for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
         let folder = tempfile::tempdir().unwrap();
-        let member = single_member::member(&folder).await;
+        let member = crate::single_member::member(&folder).await;
         let narrow =
             Channel::from_shared(format!("http://{}", member.client_address())).unwrap().initial_stream_window_size(1 << 16);
         let mut stream = Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
@@ -194,7 +190,7 @@ async fn a_starved_watch_that_a_compaction_passes_hears_all_or_is_told_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_watch_keeps_its_name_and_its_beginning_until_it_is_canceled() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let later = pb::WatchCreateRequest { start_revision: member.revision() + 3, ..watch("a", "") };
     let mut stream = Stream::of(&member, vec![later, watch("b", "")]).await;
     stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 1, ..watch("c", "") }));
@@ -209,7 +205,7 @@ async fn a_quiet_watch_keeps_its_name_and_its_beginning_until_it_is_canceled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_have_the_names_that_they_ask_for_or_the_next_free_ones() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let mut stream = Stream::of(&member, vec![]).await;
     for (watch_id, key, given) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
         stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, ..watch(key, "") }));
@@ -230,7 +226,7 @@ async fn watches_have_the_names_that_they_ask_for_or_the_next_free_ones() {
 async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_values_if_it_asks() {
     use EventType::{Delete, Put};
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let (made, changed) = (put(&member, "k", 1).await, put(&member, "k", 2).await);
     let (removed, again) = (delete(&member, "k", "").await, put(&member, "k", 3).await);
     // Kind, revision, and bytes of the previous value.
@@ -260,7 +256,7 @@ async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_valu
 async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
     let folder = tempfile::tempdir().unwrap();
     // A fragment may have half a MiB more than a request.
-    let member = single_member::member_with(&folder, |options| options.request_bytes_max = 400 << 10).await;
+    let member = crate::single_member::member_with(&folder, |options| options.request_bytes_max = 400 << 10).await;
     for number in 0..5 {
         put(&member, &format!("k/{number}"), 350 << 10).await;
     }
@@ -280,7 +276,7 @@ async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let (gone, revision) = (put(&member, "k", 1).await, put(&member, "k", 1).await);
     member.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
@@ -305,7 +301,7 @@ async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member(&folder).await;
+    let member = crate::single_member::member(&folder).await;
     let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
     let refused = stream.next().await;
@@ -320,7 +316,7 @@ async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_time_between_notes_of_progress_means_the_usual_one() {
     let folder = tempfile::tempdir().unwrap();
-    let member = single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::ZERO).await;
+    let member = crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::ZERO).await;
     let mut stream = Stream::of(&member, vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }]).await;
     for _ in 0..20 {
         let written = put(&member, "k", 1).await;
@@ -333,7 +329,7 @@ async fn no_time_between_notes_of_progress_means_the_usual_one() {
 async fn no_note_of_progress_takes_a_watch_back_before_its_beginning() {
     let folder = tempfile::tempdir().unwrap();
     let member =
-        single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::from_millis(100)).await;
+        crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::from_millis(100)).await;
     let known = member.revision() + 2;
     let from = |start_revision| pb::WatchCreateRequest { start_revision, progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
@@ -391,7 +387,7 @@ async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
     };
     let folder = tempfile::tempdir().unwrap();
     let (member, other) = pair(&folder).await;
-    let way = single_member::channel(&member).await;
+    let way = crate::single_member::channel(&member).await;
     let mut patient = Stream::of(&member, vec![]).await;
     let (mut watches, silence) = (WatchClient::new(way.clone()), futures::stream::pending::<pb::WatchRequest>);
     let mut events = admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();

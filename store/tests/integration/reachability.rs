@@ -1,6 +1,5 @@
 //! Tests that depend on inbound connections: networks that let members connect in one direction only, and the notification of a
 //! removed member.
-#![allow(clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -17,8 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-mod common;
-use common::{Running, own_address};
+use crate::common::{Running, own_address};
 
 /// Several times what it takes to notice, to elect and to write.
 const DEADLINE: Duration = Duration::from_secs(30);

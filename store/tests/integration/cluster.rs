@@ -1,6 +1,5 @@
 //! Tests of three members in one process, over mutual TLS on loopback: replication, leader loss, restart, and a member so far
 //! behind that it needs a snapshot.
-#![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,10 +12,7 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Address, ClientFiles, DiscoveryError, Handle, Relay, Remote};
 
-mod common;
-#[path = "common/members.rs"]
-mod members;
-use members::{Cluster, DEADLINE};
+use crate::members::{Cluster, DEADLINE};
 
 impl Cluster {
     /// The cluster as somebody on another machine has it.

@@ -1,0 +1,134 @@
+//! Chaos tests: a loaded cluster keeps its guarantees while nodes are killed, stopped, partitioned and rebooted.
+//!
+//! `make test` runs the short scenarios. `make chaos` runs all of them, or the one that `SCENARIO` names.
+//! A failed scenario prints its seed; setting `SEED` to it replays the run.
+
+mod commands;
+mod dual_stack;
+mod host_changes;
+mod node_loss;
+mod one_member;
+mod restored;
+mod store_alone;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    cluster::{Cluster, Size, binary},
+    disk::{self, Disk},
+    host::Host,
+    registry::{self, Registry},
+    scenario::{
+        list::{LONG, SHORT, SHORT_POWER, Scenario},
+        run::run,
+    },
+    suites::{Case, Test},
+};
+
+const SIZE: Size = Size { servers: 3, agents: 2 };
+/// Of a scenario with disks in memory.
+const ALONE: Size = Size { servers: 1, agents: 0 };
+const SERVERS: Size = Size { servers: 3, agents: 0 };
+
+pub fn cases() -> Vec<Case> {
+    let scenario = |scenario: Scenario| {
+        Case::new(scenario.name, move |host| try_one(host, &scenario)).skip_if(disk::lacking().filter(|_| scenario.disks))
+    };
+    let with_disks = |name: &str, test: Test| Case::new(name, test).skip_if(disk::lacking());
+    let mut cases = vec![
+        scenario(SHORT),
+        scenario(SHORT_POWER),
+        with_disks("short-store", |_| store_alone::no_fault_makes_the_store_lose_or_lie(1, seed()?)),
+        with_disks("disks_that_lie_about_fsync_are_found", |_| store_alone::disks_that_lie_about_fsync_are_found(seed()?)),
+        with_disks("what_was_flushed_survives_a_power_cut", |host| {
+            one_member::what_was_flushed_survives_a_power_cut(&host.place())
+        }),
+        Case::new("a_lost_node_is_replaced_and_cleans_up", lose_a_node),
+        Case::new("a_node_follows_a_restored_store", restore),
+        Case::new("pods_speak_by_both_families", speak_by_both_families),
+        Case::new("a_configuration_of_kind_is_honoured_and_the_status_tells", commands),
+        Case::new("a_cluster_outlives_its_program", |host| {
+            host_changes::a_cluster_outlives_its_program(&binary().context("no binary")?, &host.place())
+        }),
+    ];
+    if std::env::var_os("KONTIKI_CHAOS").is_some() {
+        cases.extend(LONG.map(scenario));
+        cases.push(with_disks("store", |_| store_alone::no_fault_makes_the_store_lose_or_lie(store_alone::ROUNDS, seed()?)));
+    }
+    cases
+}
+
+fn lose_a_node(host: &Host) -> Result<()> {
+    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), node_loss::SIZE, &registry::mirrors())?;
+    let cluster = cluster.with(&node_loss::SETTINGS);
+    cluster.up()?;
+    let _registry = start_registry(&cluster)?;
+    node_loss::a_lost_node_is_replaced_and_cleans_up(&cluster)
+}
+
+fn speak_by_both_families(host: &Host) -> Result<()> {
+    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), dual_stack::SIZE, &registry::mirrors())?;
+    let cluster = cluster.with(&dual_stack::SETTINGS);
+    cluster.up()?;
+    let _registry = start_registry(&cluster)?;
+    dual_stack::pods_speak_by_both_families(&cluster)
+}
+
+fn commands(host: &Host) -> Result<()> {
+    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), commands::SIZE, &registry::mirrors())?;
+    commands::a_configuration_of_kind_is_honoured_and_the_status_tells(&cluster)
+}
+
+fn restore(host: &Host) -> Result<()> {
+    let cluster = Cluster::start(&binary().context("no binary")?, &host.place(), restored::SIZE, &registry::mirrors())?;
+    restored::a_node_follows_a_restored_store(&cluster)
+}
+
+fn start_registry(cluster: &Cluster) -> Result<Registry> {
+    let files = registry::test_files().context("no test files")?;
+    Registry::start(&files, &cluster.name, cluster.folder()).context("start the registry")
+}
+
+fn seed() -> Result<u64> {
+    std::env::var("SEED")
+        .ok()
+        .filter(|text| !text.is_empty())
+        .map_or_else(|| Ok(rand::random()), |text| text.parse().context("SEED"))
+}
+
+/// Every scenario has a cluster of its own: what one leaves behind is no excuse for the next.
+fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
+    let seed = seed()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let size = match (scenario.disks, scenario.name.starts_with("short")) {
+        (true, true) => ALONE,
+        (true, false) => SERVERS,
+        _ => SIZE,
+    };
+    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), size, &registry::mirrors())?;
+    let mut disks = Vec::new();
+    if scenario.disks {
+        for server in cluster.records().servers() {
+            let folder = cluster.node(&server).join("store");
+            disks.push((server, Disk::mount(&folder)?));
+        }
+    }
+    let ran = run_on(&runtime, &cluster, &disks, scenario, seed);
+    // The servers' namespaces hold the disks, and the cluster's folder cannot go with one mounted in it.
+    let stopped = cluster.stop();
+    drop(disks);
+    let outcome = ran.with_context(|| format!("SEED={seed}"))?;
+    ensure!(outcome.findings.is_empty(), "SEED={seed}\n{}", outcome.timeline.join("\n"));
+    stopped.map(drop)
+}
+
+fn run_on(
+    runtime: &tokio::runtime::Runtime,
+    cluster: &Cluster,
+    disks: &[(String, Disk)],
+    scenario: &Scenario,
+    seed: u64,
+) -> Result<kontiki_chaos_tests::scenario::run::Outcome> {
+    cluster.up()?;
+    let _registry = start_registry(cluster)?;
+    run(runtime.handle(), cluster, disks, scenario, seed)
+}

@@ -1,0 +1,35 @@
+//! The tests that drive the built binary. Each has its own machine and cluster, so they run in any order and in parallel.
+
+mod chaos;
+mod end_to_end;
+#[path = "common/explicit.rs"]
+mod explicit;
+mod grpc;
+mod local_cluster;
+mod machines;
+mod upgrade;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use kontiki_chaos_tests::{
+    cluster::eventually,
+    host::DEADLINE,
+    suites::{self, Test},
+};
+
+fn main() -> ExitCode {
+    suites::run([
+        ("chaos", chaos::cases()),
+        ("end_to_end", end_to_end::cases()),
+        ("grpc", grpc::cases()),
+        ("local_cluster", local_cluster::cases()),
+        ("machines", machines::cases()),
+        ("upgrade", upgrade::cases()),
+    ])
+}
+
+/// Waits until `check` succeeds.
+fn wait<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    eventually(DEADLINE, what, || check().map(Some))
+}

@@ -1,0 +1,184 @@
+"""The stages of each test target."""
+
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import nextest
+from report import Results
+
+Stages = dict[str, Callable[[], Results]]
+
+CPUS = len(os.sched_getaffinity(0))
+IS_X86_64 = platform.machine() == "x86_64"
+#: The exit status of a script that cannot run on this machine, as in Automake.
+SKIPPED = 77
+
+SIMULATION = "cargo test --locked --workspace --features kontiki-store/simulation --test simulation"
+WITHOUT_UPGRADES = "not test(/^upgrade::/)"
+ON_CONTAINERD = (
+    "test(/^(end_to_end|local_cluster::(cluster_dns|containerd|egress))::/) - test(/^end_to_end::(on_etcd|fail_points)::/)"
+)
+
+
+def output(*command: str) -> str:
+    return subprocess.check_output(command, text=True).strip()
+
+
+def commands(*scripts: str) -> Results:
+    """Runs shell commands, each of which counts as one test."""
+    results = Results()
+    for script in scripts:
+        print(script, flush=True)
+        status = subprocess.call(["bash", "-c", script])
+        if status == 0:
+            results.passed += 1
+        elif status == SKIPPED:
+            results.skipped.append(f"{script} cannot run here; its output above has the reason")
+        else:
+            results.failed.append(script)
+    return results
+
+
+def build(*targets: str) -> Results:
+    subprocess.check_call(["cargo", "build", *nextest.CARGO_TARGETS, *targets])
+    return Results()
+
+
+def is_privileged() -> bool:
+    """Root in a container usually cannot create namespaces."""
+    return os.geteuid() == 0 and subprocess.call(["unshare", "--net", "--mount", "true"], stderr=subprocess.DEVNULL) == 0
+
+
+def lint_rust() -> Results:
+    return commands(
+        "cargo fmt --all --check",
+        "cargo clippy --locked --workspace --all-targets --features kontiki-store/simulation -- -D warnings",
+        "cargo deny --locked check bans licenses sources",
+    )
+
+
+def lint_shell() -> Results:
+    return commands(
+        "shellcheck --external-sources .ci/run examples/autoscaling/*.sh tools/{deb/*,vm/*.sh,profile/rustc.sh}"
+        " tools/bench/{scale,kubernetes,bind,node,peers}.sh tools/{check,client,container}-tools.sh"
+        " tools/{adopt-build,conda-forge,dashboard,dist,env,kubectl,released-build,seaweedfs,setup,test-install,test-vm}.sh"
+    )
+
+
+def lint_python() -> Results:
+    tools = shlex.quote(output("tools/client-tools.sh"))
+    lint = 'python3 -m ruff check --no-cache && python3 -m ruff format --no-cache --check && python3 -m mypy --cache-dir="$cache"'
+    enter = f'export PYTHONPATH={tools} PYTHONDONTWRITEBYTECODE=1 && cache="$CARGO_TARGET_DIR/mypy" && cd'
+    return commands(f"{enter} clients/python && python3 hatch_build.py && {lint}", f"{enter} tools/test && {lint}")
+
+
+def unit_tests() -> Results:
+    reference = Path(os.environ.get("KONTIKI_KUBERNETES_REFERENCE", "../shared/kubernetes-1.36")).absolute()
+    requirements = {
+        "needs root": is_privileged(),
+        "needs root and /dev/fuse": is_privileged() and Path("/dev/fuse").exists(),
+        "needs the Kubernetes reference documents": reference.is_dir() or "KONTIKI_KUBERNETES_REFERENCE" in os.environ,
+    }
+    met = [reason for reason, is_met in requirements.items() if is_met]
+    variables = {"KONTIKI_KUBERNETES_REFERENCE": str(reference)}
+    results = nextest.run("not binary(=clusters)", "default", [f"--test-threads={CPUS + 2}"], variables, met)
+    return results if os.environ.get("FILTER") else results + commands("python3 -B -m unittest discover --quiet tools/test")
+
+
+def simulation() -> Results:
+    subprocess.check_call([*SIMULATION.split(), "--no-run"])
+    parts = ["--seeds 200", "--leases", "--members", "--known", "--mutations"]
+    return commands(*(f"{SIMULATION} --quiet -- {part}" for part in parts))
+
+
+def cluster_variables(binary: Path, other_kubectls: str = "1.29") -> dict[str, str]:
+    """Fetches what the cluster tests need, because they have no network. kubectl 1.29 is the last that uses only SPDY."""
+    variables = {"KONTIKI_BINARY": str(binary)}
+    if is_privileged() and shutil.which("apt-get"):
+        output("tools/client-tools.sh")
+        output("tools/dashboard.sh", "install")
+        output("tools/container-tools.sh")
+        variables["KONTIKI_TEST_FILES"] = output("tools/test-files.sh")
+        if IS_X86_64:
+            variables["KONTIKI_TEST_SEAWEEDFS"] = output("tools/seaweedfs.sh")
+            variables["KONTIKI_TEST_KUBECTLS"] = output("tools/kubectl.sh", other_kubectls)
+    return variables
+
+
+def cluster_tests(filterset: str, variables: dict[str, str]) -> Results:
+    # The tests mostly wait. The upper bound is for kernel limits that namespaces share, such as the neighbour table.
+    threads = os.environ.get("NEXTEST_TEST_THREADS", min(CPUS + 1, 6))
+    return nextest.run(f"binary(=clusters) & ({filterset})", "clusters", [f"--test-threads={threads}"], variables)
+
+
+def at_full_size(binary: Path) -> Results:
+    return cluster_tests(WITHOUT_UPGRADES, cluster_variables(binary, "all") | {"KONTIKI_TEST_FULL_SIZE": "1"})
+
+
+def on_containerd(binary: Path) -> Results:
+    tools = output("tools/container-tools.sh")
+    paths = {"PATH": f"{tools}/usr/bin:{os.environ['PATH']}", "CNI_PATH": f"{tools}/usr/lib/cni"}
+    return cluster_tests(ON_CONTAINERD, cluster_variables(binary) | paths | {"KONTIKI_RUNTIME": "containerd"})
+
+
+def upgrades(binary: Path) -> Results:
+    released = {"KONTIKI_RELEASED_BINARY": output("tools/released-build.sh")}
+    return cluster_tests("test(/^upgrade::/)", cluster_variables(binary) | released)
+
+
+def chaos(binary: Path) -> Results:
+    filterset = f"binary(=clusters) & test(#chaos::{os.environ.get('SCENARIO') or '*'})"
+    return nextest.run(filterset, "chaos", ["--no-capture"], cluster_variables(binary) | {"KONTIKI_CHAOS": "1"})
+
+
+def targets(tuned: Path) -> dict[str, Stages]:
+    quick = Path(os.environ["CARGO_TARGET_DIR"], "debug/kontiki")
+    python: Stages = {"lint Python": lint_python}
+    dashboard: Stages = {"lint the dashboard": partial(commands, "tools/dashboard.sh lint")}
+    lint: Stages = {"lint Rust": lint_rust, "lint scripts": lint_shell, **python, **dashboard}
+    unit: Stages = {"build": build, "unit tests": unit_tests}
+    simulated: Stages = {"simulation": simulation}
+
+    clients = ["--bin=scale_load", "--example=deployment", "--example=controller"]
+    build_clients: Stages = {"build": partial(build, *clients)}
+    clusters: Stages = {
+        "build": partial(build, "--bin=kontiki", *clients),
+        "clusters": lambda: cluster_tests(WITHOUT_UPGRADES, cluster_variables(quick)),
+    }
+    tuned_clusters: Stages = {"clusters, tuned": partial(at_full_size, tuned)}
+    containerd: Stages = {"containerd": partial(on_containerd, tuned)}
+    upgrade: Stages = {"upgrades": partial(upgrades, tuned)}
+    machines: Stages = {
+        f"VM: {name}": partial(commands, shlex.join(["tools/test-vm.sh", *flags, str(tuned)]))
+        for name, flags in [
+            ("one node", ["--short"]),
+            ("five nodes", []),
+            ("package", ["--package"]),
+            ("containerd", ["--containerd"]),
+        ]
+    }
+    install: Stages = {
+        "cargo install": partial(commands, 'CARGO_TARGET_DIR="$CARGO_TARGET_DIR/install" tools/test-install.sh --debug')
+    }
+    return {
+        "check": lint | unit,
+        "test": lint | unit | simulated | clusters,
+        "test-release": build_clients | tuned_clusters | containerd | upgrade | machines | install,
+        "lint": lint,
+        "lint-python": python,
+        "lint-dashboard": dashboard,
+        "static-checks": lint | simulated,
+        "unit": unit,
+        "simulation": simulated,
+        "end-to-end": clusters,
+        "test-tuned": build_clients | tuned_clusters,
+        "test-containerd": build_clients | containerd,
+        "test-upgrade": upgrade,
+        "chaos": {"chaos": partial(chaos, tuned)},
+    }
