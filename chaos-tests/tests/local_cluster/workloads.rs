@@ -10,7 +10,10 @@ use kontiki_chaos_tests::{
 };
 use serde_json::{Value, json};
 
-pub const TESTS: &[(&str, crate::Test)] = &[("failed_revisions_are_rolled_back_and_bodies_are_read", rollback_and_bodies)];
+pub const TESTS: &[(&str, crate::Test)] = &[
+    ("failed_revisions_are_rolled_back_and_bodies_are_read", rollback_and_bodies),
+    ("nested_cel_rules_do_not_overflow_the_stack", nested_cel_rules),
+];
 
 const STABILIZATION: &str = "kontiki.io/rollback-stabilization-seconds";
 const CONTAINER: &str = "/spec/template/spec/containers/0";
@@ -130,4 +133,23 @@ fn bodies_are_read_as_by_kube_apiserver(host: &Host, kubectl: &Kubectl) -> Resul
         ensure!(response.ends_with(&format!("HTTP/2 {code}")) && response.contains(expected), "{request}: {response}");
     }
     Ok(())
+}
+
+fn nested_cel_rules(host: &Host) -> Result<()> {
+    host.kontiki(&["up", "--servers", "1", "--agents", "0"])?;
+    let create = |depth: usize| {
+        let rule = format!("{}true{}", "[1].all(x,".repeat(depth), ")".repeat(depth));
+        let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-validations": [{ "rule": rule }] } });
+        let crd = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": { "name": "nests.example.com" },
+            "spec": {
+                "group": "example.com", "scope": "Cluster", "names": { "plural": "nests", "kind": "Nest" },
+                "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
+            },
+        });
+        host.kubectl()?.run_with(&["create", "--validate=false", "-f", "-"], &crd.to_string())
+    };
+    let refusal = create(300).err().context("a rule beyond the depth limit was accepted")?.to_string();
+    ensure!(refusal.contains("recursion limit exceeded"), "{refusal}");
+    create(240).map(drop)
 }

@@ -72,5 +72,9 @@ fn server_runtime() -> Result<Runtime> {
 }
 
 fn build(builder: &mut Builder) -> Result<Runtime> {
+    // Unoptimized frames are much larger: the default of 2 MiB overflows before a CEL expression reaches its depth limit.
+    if cfg!(debug_assertions) {
+        builder.thread_stack_size(16 << 20);
+    }
     builder.enable_all().thread_name("kontiki").build().context("start the runtime")
 }
