@@ -136,7 +136,7 @@ pub fn weight(millis: i64) -> u64 {
 
 fn quota(limit: Quantity) -> i64 {
     // A thousandth of a CPU is a thousandth of the period; the kernel takes no less than a millisecond.
-    (limit.milli() * i64::try_from(CPU_PERIOD).unwrap_or(0) / 1000).max(1000)
+    (limit.milli().saturating_mul(i64::try_from(CPU_PERIOD).unwrap_or(0)) / 1000).max(1000)
 }
 
 /// Limits of the pod's group: those that it names as a whole, or the sum of its containers' where each has one.
@@ -443,6 +443,11 @@ mod tests {
         let score = |name: &str| oom_score_of(&pod, &model::container(&pod, name).unwrap(), 1 << 30);
         assert_eq!(["beside", "first", "a", "b"].map(score), [Some(875), Some(999), Some(875), Some(750)]);
         assert_eq!(resources(&pod, None, 1 << 30).cpu_shares, Some(102));
+    }
+
+    #[test]
+    fn a_huge_cpu_limit_does_not_wrap_to_a_small_quota() {
+        assert!(quota("100G".parse().unwrap()) > quota("1M".parse().unwrap()));
     }
 
     #[test]
