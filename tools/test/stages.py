@@ -169,7 +169,7 @@ def targets(tuned: Path) -> dict[str, Stages]:
     return {
         "check": lint | unit,
         "test": lint | unit | simulated | clusters,
-        "test-release": build_clients | tuned_clusters | containerd | upgrade | machines | install,
+        "test-release": build_clients | tuned_clusters | containerd | machines | upgrade | install,
         "lint": lint,
         "lint-python": python,
         "lint-dashboard": dashboard,

@@ -101,6 +101,9 @@ survives_daemon_reload() {
 
 oom_kill_is_reported() {
   kubectl apply -f "$tools/vm/oom.yaml"
+  kubectl wait --for=condition=Ready pod/oom --timeout="${deadline}s"
+  # The kill can end this command too.
+  kubectl exec oom -- sh -c ': >/tmp/start' || true
   eventually prints '^OOMKilled 137$' kubectl get pod oom -o 'jsonpath={..state.terminated.reason} {..state.terminated.exitCode}'
   kubectl delete pod oom
 }
