@@ -19,6 +19,12 @@ def skip_reasons(output: str) -> dict[str, str]:
     return {name: libtest or mimic for name, libtest, mimic in lines}
 
 
+def skip_reason(program: str, name: str, environment: Mapping[str, str]) -> str:
+    """nextest does not report why a test is ignored; the test program does."""
+    output = subprocess.check_output([program, "--color=never", "--exact", name], env=environment, text=True)
+    return skip_reasons(output).get(name, f"{name} is ignored without a reason")
+
+
 def passed_tests(junit: str) -> set[str]:
     """Returns the passed tests of a JUnit report, each as `PROGRAM NAME`."""
     cases = ElementTree.fromstring(junit).iter("testcase")
@@ -39,13 +45,9 @@ def run(filterset: str, profile: str, flags: Sequence[str], variables: Mapping[s
     filterset = f"({filterset})"
     for program, suite in json.loads(listing)["rust-suites"].items():
         tests = {name: test for name, test in suite["testcases"].items() if test["filter-match"]["status"] == "matches"}
-        # nextest does not report why a test is ignored; the test program does.
-        ignored = [name for name, test in tests.items() if test["ignored"]]
-        query = [suite["binary-path"], "--color=never", "--exact", *ignored]
-        reasons = skip_reasons(subprocess.check_output(query, env=environment, text=True)) if ignored else {}
-        for name in tests:
-            if name in ignored and reasons.get(name) not in met:
-                skipped.append(reasons.get(name, f"{name} is ignored without a reason"))
+        for name, test in tests.items():
+            if test["ignored"] and (reason := skip_reason(suite["binary-path"], name, environment)) not in met:
+                skipped.append(reason)
                 filterset += f" - (binary_id(={program}) & test(={name}))"
             else:
                 expected.add(f"{program} {name}")

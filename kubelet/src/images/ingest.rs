@@ -146,6 +146,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn layers_of_an_image_that_does_not_come_go() {
         let node = Node::new();
         let (first, second) = (node.layer("first"), node.layer("second"));
@@ -162,6 +163,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn layers_that_an_image_on_its_way_needs_stay() {
         let node = Node::new();
         let (old, shared, new) = (node.layer("old"), node.layer("shared"), node.layer("new"));
@@ -184,6 +186,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_image_that_is_there_keeps_its_layers() {
         let node = Node::new();
         let (first, second) = (node.layer("first"), node.layer("second"));

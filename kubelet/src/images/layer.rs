@@ -319,6 +319,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn files_and_folders_are_there() {
         let folder = tempfile::tempdir().unwrap();
         let entries = [("./etc/", None), ("etc/passwd", Some("root")), ("usr/bin/tool", Some("")), ("usr/bin/other", Some(""))];
@@ -343,6 +344,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn hard_links_lead_within_the_layer() {
         let folder = tempfile::tempdir().unwrap();
         let target = folder.path().join("layer");
@@ -373,6 +375,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn what_is_said_of_an_entry_is_read_to_a_limit() {
         let folder = tempfile::tempdir().unwrap();
         let mut long = tar::Header::new_gnu();
@@ -387,6 +390,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn paths_and_symbolic_links_stop_at_the_root() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("layer");
@@ -399,6 +403,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_later_entry_replaces_an_earlier_one_of_any_type() {
         let directory = tempfile::tempdir().unwrap();
         let layer = Tar::new().file("a/inner", b"").file("a", b"file").file("b", b"").directory("b", 0o700, 0);

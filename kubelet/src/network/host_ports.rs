@@ -191,20 +191,20 @@ mod tests {
         assert_eq!(rules, wanted);
     }
 
-    /// In a network namespace of its own; without the program or the right to make one there is nothing to show.
+    /// In a network namespace of its own.
     #[test]
+    #[ignore = "needs root"]
     fn the_kernels_program_takes_the_rules() {
         let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
         assert!(of_v6.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{of_v6}");
         let text = of_v6 + &ruleset(&[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(), true, DNS, None);
         let started =
             Command::new("unshare").args(["--net", "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let Ok(mut child) = started else { return };
+        let mut child = started.unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
-        let cannot = said.contains("unshare") || said.contains("Operation not permitted") || said.contains("No such file");
-        assert!(output.status.success() || cannot, "{said}\n{text}");
+        assert!(output.status.success(), "{said}\n{text}");
     }
 
     #[test]

@@ -382,6 +382,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_source_of_which_the_api_leaves_nothing_holds_no_pod_up() {
         let (root, client, tokens) = (tempfile::tempdir().unwrap(), testing::client(&[]), Tokens::default());
         let csi = Csi::without_drivers(&client, root.path());

@@ -82,6 +82,7 @@ fn named(descriptor: &Value, name: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_docker_archive_becomes_an_image() {
     let node = Node::new();
     let Imported { images, warnings } = node.import(&docker_archive()).unwrap();
@@ -91,6 +92,7 @@ fn a_docker_archive_becomes_an_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn compressed_archives_are_read_from_files_and_streams() {
     type Compress = fn(&[u8]) -> Vec<u8>;
     fn all(mut encoder: impl Read) -> Vec<u8> {
@@ -127,6 +129,7 @@ fn bzip2_is_refused_with_a_remedy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn repeated_layers_may_be_links_in_any_order() {
     let layer = archive(&[("hello", b"world")]);
     let manifest = br#"[{"Config":"./c.json","RepoTags":["localhost/app:1"],"Layers":["a/layer.tar","b/layer.tar"]}]"#;
@@ -137,6 +140,7 @@ fn repeated_layers_may_be_links_in_any_order() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_native_platform_of_an_index_is_selected() {
     let (mut layout, native) = (Layout::default(), Platform::native_architecture());
     let (foreign, own, absent) = (layout.image("s390x"), layout.image(native), Layout::default().image("riscv64"));
@@ -164,6 +168,7 @@ fn the_native_platform_of_an_index_is_selected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layout_with_a_docker_manifest_has_the_names_of_both() {
     let mut layout = Layout::default();
     let image = layout.image(Platform::native_architecture());
@@ -177,6 +182,7 @@ fn a_layout_with_a_docker_manifest_has_the_names_of_both() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn foreign_and_unnamed_images_are_imported_with_a_warning() {
     let mut layout = Layout::default();
     let (foreign, own) = (layout.image("s390x"), layout.image(Platform::native_architecture()));
@@ -190,6 +196,7 @@ fn foreign_and_unnamed_images_are_imported_with_a_warning() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_in_a_folder_that_is_a_link_lies_where_the_link_leads() {
     let base = Tar::new().file("usr/bin/sh", b"shell").symlink("bin", "usr/bin").finish();
     let (layer, node) = (archive(&[("bin/tool", b"tool")]), Node::new());
@@ -205,6 +212,7 @@ fn a_file_in_a_folder_that_is_a_link_lies_where_the_link_leads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_node_gets_what_is_read_once_and_none_a_false_layer() {
     let (layer, false_layer) = (archive(&[("hello", b"world")]), archive(&[("hello", b"other")]));
     let nodes = [(); 4].map(|()| Node::new());

@@ -40,6 +40,7 @@ fn add(store: &Arc<ImageStore>, id: &str, layers: &[&[u8]]) -> io::Result<Arc<Im
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_is_stored_once_and_freed_with_its_last_image() {
     let cluster = Cluster::new();
     let (a, b) = (cluster.node("a"), cluster.node("b"));
@@ -61,6 +62,7 @@ fn a_layer_is_stored_once_and_freed_with_its_last_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn concurrent_pulls_unpack_a_layer_once() {
     let cluster = Cluster::new();
     let (layer, read) = (archive(&[("file", &[7; 1 << 20])]), AtomicUsize::new(0));
@@ -75,6 +77,7 @@ fn concurrent_pulls_unpack_a_layer_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_or_paused_node_blocks_nothing() {
     let cluster = Cluster::new();
     let (node, layer) = (cluster.node("a"), archive(&[("file", b"whole")]));
@@ -94,6 +97,7 @@ fn a_killed_or_paused_node_blocks_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_store_with_its_own_layers_keeps_them() {
     let cluster = Cluster::new();
     let (old, new) = (archive(&[("old", b"1")]), archive(&[("new", b"2")]));
@@ -117,6 +121,7 @@ fn a_store_with_its_own_layers_keeps_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hard_link_to_a_lower_layer_is_resolved_for_each_image() {
     let cluster = Cluster::new();
     let node = cluster.node("a");

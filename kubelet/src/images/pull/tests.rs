@@ -26,6 +26,7 @@ fn mirrors(hosts: &[&str]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_is_found_by_the_digest_of_its_index() {
     let (image, node) = (Image::new(&["a", "b"]), Node::new(""));
     let server = image.serve(|_, reply| reply).await;
@@ -39,6 +40,7 @@ async fn an_image_is_found_by_the_digest_of_its_index() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_is_invisible_until_its_access_is_recorded() {
     let (image, node) = (Image::new(&["a"]), Node::new(""));
     let name = format!("{}/x:1", image.serve(|_, reply| reply).await.host);
@@ -78,6 +80,7 @@ async fn a_missing_image_is_reported_in_containerds_words() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn three_layers_are_downloaded_at_a_time_and_each_once() {
     let (image, gate) = (Image::new(&["a", "b", "a", "c", "d", "e"]), Arc::new(Semaphore::new(0)));
     let (layers, held) = (image.layers.clone(), Arc::clone(&gate));
@@ -97,6 +100,7 @@ async fn three_layers_are_downloaded_at_a_time_and_each_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn concurrent_pulls_share_a_layer() {
     let (first, second, node) = (Image::new(&["base", "a"]), Image::new(&["base", "b"]), Node::new(""));
     let other = second.clone();
@@ -107,6 +111,7 @@ async fn concurrent_pulls_share_a_layer() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_unchanged_tag_costs_one_head_request() {
     let (old, new, node) = (Image::new(&["a"]), Image::new(&["a", "b"]), Node::new(""));
     let (moved, is_moved) = (new.clone(), Arc::new(std::sync::OnceLock::new()));
@@ -122,6 +127,7 @@ async fn an_unchanged_tag_costs_one_head_request() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
     let (image, (_socket, closed)) = (Image::new(&["a", "b", "c"]), closed_port());
     let failing = Server::start(|_| Reply::status(500)).await;
@@ -139,6 +145,7 @@ async fn the_manifest_and_each_blob_fall_back_to_the_next_endpoint() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_mirror_gets_its_path_the_rewritten_name_and_the_namespace() {
     let image = Image::new(&["a"]);
     let (mirror, upstream) = (Server::start(|_| Reply::status(404)).await, image.serve(|_, reply| reply).await);
@@ -151,6 +158,7 @@ async fn a_mirror_gets_its_path_the_rewritten_name_and_the_namespace() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_foreign_layer_is_downloaded_from_its_url() {
     let storage = Image::new(&["a"]).serve(|_, reply| reply).await;
     let mut image = Image::edited(&["a"], |manifest| {

@@ -36,6 +36,7 @@ async fn with_tokens(image: &Image, accepts: fn(&Call) -> Result<(), u16>) -> Se
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_password_is_exchanged_for_one_token() {
     let image = Image::new(&["a", "b", "c"]);
     let server = with_tokens(&image, |call| (call.header("authorization") == basic("u:p")).then_some(()).ok_or(401)).await;
@@ -48,6 +49,7 @@ async fn a_password_is_exchanged_for_one_token() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_kind_of_configured_credentials_works() {
     let image = Image::new(&["a"]);
     let oauth_only = |call: &Call| match call.body.split("&service=s&scope=extra+repository").next() {
@@ -62,6 +64,7 @@ async fn every_kind_of_configured_credentials_works() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_token_that_expires_during_a_pull_is_replaced() {
     let (image, valid) = (Image::new(&["a", "b", "c"]), AtomicUsize::new(0));
     let registry = move |call: &Call, reply| match call.name() {
@@ -79,6 +82,7 @@ async fn a_token_that_expires_during_a_pull_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_registry_that_hides_repositories_gets_credentials() {
     let image = Image::new(&["a"]);
     for (status, message) in [(403, "403 Forbidden"), (404, "not found")] {
@@ -97,6 +101,7 @@ async fn a_registry_that_hides_repositories_gets_credentials() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn redirects_do_not_carry_credentials_to_another_origin() {
     let image = Image::new(&["a"]);
     let anonymous = with_tokens(&image, |call| call.header("authorization").is_empty().then_some(()).ok_or(400)).await;
@@ -117,6 +122,7 @@ async fn redirects_do_not_carry_credentials_to_another_origin() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_rate_limited_request_waits_for_retry_after() {
     let (image, first) = (Image::new(&["a"]), OnceLock::new());
     let registry = move |_: &Call, reply| match first.get_or_init(Instant::now).elapsed() < Duration::from_secs(1) {
@@ -132,6 +138,7 @@ async fn a_rate_limited_request_waits_for_retry_after() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_broken_download_resumes() {
     let image = Image::new(&["a"]);
     for (range_support, expected) in [
@@ -156,6 +163,7 @@ async fn a_broken_download_resumes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn blobs_may_be_named_by_sha512() {
     let plain = Image::new(&["a"]);
     let layer = &plain.files[&plain.layers[0]];
@@ -199,6 +207,7 @@ async fn unusable_manifests_are_explained() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_image_proxy_carries_plain_http_to_localhost() {
     let (image, (_socket, closed)) = (Image::new(&["a"]), closed_port());
     let proxy = image.serve(|_, reply| reply).await;
@@ -239,6 +248,7 @@ async fn tls_registry(
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tls_settings_are_honoured() {
     let (ca, misnamed, expired) = (authority("127.0.0.1", false), authority("other.test", false), authority("127.0.0.1", true));
     let key = KeyPair::generate().unwrap();
