@@ -203,29 +203,30 @@ fn reduce(
     false
 }
 
-/// Takes away pods of other revisions, the highest first, as many as may be missing.
+/// Deletes outdated pods, from the highest ordinal down to the partition.
+///
+/// As in Kubernetes 1.36, the highest outdated pod is replaced once all pods above it are available, whatever the state of those
+/// below. A `maxUnavailable` above 1, which Kubernetes ignores by default, adds further pods while the whole set stays within it.
 fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Arc<Pod>>>) {
-    let rolling = &seen.set.spec.update_strategy["rollingUpdate"];
-    let allowed = part(&rolling["maxUnavailable"], seen.set.spec.replicas, false, 1).max(1);
-    let is_old = |pod: &Pod| pod.metadata.label(REVISION_HASH) != seen.update;
-    let leaves = |pod: &Pod| pod.metadata.is_deleted() || pod.has_ended();
-    // One that is ill and old is not waited for: a new revision may be what mends it.
-    let is_there = |pod: &&Arc<Pod>| !seen.is_unavailable(Some(pod)) || !leaves(pod) && is_old(pod);
-    let there = wanted.values().flatten().filter(is_there).count();
-    let missing = seen.set.spec.replicas - i64::try_from(there).unwrap_or(i64::MAX);
-    let room = usize::try_from(allowed - missing).unwrap_or(0);
-    let from = seen.set.spec.start() + rolling["partition"].as_i64().unwrap_or(0);
-    let candidates = wanted.range(from..).rev().filter_map(|(_, pod)| pod.as_ref()).filter(|pod| is_old(pod) && !leaves(pod));
-    // Yet those that are ill count against those that are well, of which one may go if nothing else is missing.
-    let well = wanted.values().flatten().filter(|pod| !seen.is_unavailable(Some(*pod))).count();
-    let ill = seen.set.spec.replicas - i64::try_from(well).unwrap_or(i64::MAX);
-    let mut spare = (allowed - ill).max(i64::from(missing == 0));
-    for pod in candidates.take(room) {
-        spare -= i64::from(!seen.is_unavailable(Some(pod)));
-        if spare < 0 {
-            break;
+    let spec = &seen.set.spec;
+    let rolling = &spec.update_strategy["rollingUpdate"];
+    let allowed = part(&rolling["maxUnavailable"], spec.replicas, false, 1).max(1);
+    let available = wanted.values().filter(|pod| !seen.is_unavailable(pod.as_ref())).count();
+    let mut unavailable = spec.replicas - i64::try_from(available).unwrap_or(i64::MAX);
+    let is_outdated =
+        |pod: &&Arc<Pod>| pod.metadata.label(REVISION_HASH) != seen.update && !pod.metadata.is_deleted() && !pod.has_ended();
+    let mut in_progress = 0;
+    for (_, pod) in wanted.range(spec.start() + rolling["partition"].as_i64().unwrap_or(0)..).rev() {
+        let is_available = !seen.is_unavailable(pod.as_ref());
+        let Some(pod) = pod.as_ref().filter(is_outdated) else {
+            in_progress += i64::from(!is_available);
+            continue;
+        };
+        if in_progress >= allowed || in_progress > 0 && is_available && unavailable >= allowed {
+            return;
         }
         plan.actions.push(Action::Delete(Arc::clone(pod)));
+        (in_progress, unavailable) = (in_progress + 1, unavailable + i64::from(is_available));
     }
 }
 

@@ -150,6 +150,16 @@ fn updates_go_from_the_highest_down_to_the_partition() {
 }
 
 #[test]
+fn parallel_update_waits_only_for_higher_ordinals() {
+    let set = set(3, json!({"podManagementPolicy": "Parallel"}));
+    for (existing, wanted) in
+        [("0:b 1:b+ 2:a", "-2"), ("0:b 1:a+ 2:b+", "-1"), ("1:a+ 2:a+", "+0:b -2"), ("0:a 1:a+ 2:b", ""), ("0:a+ 1:a+ 2:a+-", "")]
+    {
+        assert_eq!(decide(&set, existing), wanted, "{existing}");
+    }
+}
+
+#[test]
 fn old_pods_that_are_ill_count_against_those_that_are_well() {
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
     let set = set(4, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
