@@ -115,7 +115,8 @@ fn controller(object: &Value) -> Option<Reference> {
 
 fn resize(storage: &Storage, namespace: &str, autoscaler: &Autoscaler, pod: &mut Value) {
     let Ok(spec) = PodSpec::deserialize(&pod["spec"]) else { return };
-    let sizes = sizing::sizes(autoscaler, &spec, &lookup::list(storage, &LIMIT_RANGES, namespace));
+    let ranges = lookup::list(storage, &LIMIT_RANGES, namespace);
+    let sizes = sizing::select(&spec, &sizing::sizes(autoscaler, &spec, &ranges), &ranges, sizing::Size::applies_to_new_pod);
     if sizes.is_empty() {
         return;
     }

@@ -97,20 +97,26 @@ pub fn updates<'a>(
     let oom_threshold = oom_threshold.unwrap_or(settings.evict_after_oom_threshold);
     let update = |pod: &'a Pod| {
         let sizes = sizing::sizes(autoscaler, &pod.spec, limit_ranges);
-        let changes = || sizes.iter().filter(|size| size.is_change());
         let is_old = pod.status.start_time.is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
-        let is_due = changes().any(|size| {
-            let is_outside_bounds = size.current.is_none_or(|current| !size.bounds.contains(&current));
+        let recreates = matches!(policy.update_mode, UpdateMode::Recreate);
+        let needs_update = |size: &Size| {
             let lacks_memory = size.resource == Resource::Memory && grows(size) && pod.had_early_oom_kill(size, oom_threshold);
-            is_outside_bounds || lacks_memory || is_old && relative_change(&sizes) >= settings.pod_update_threshold
-        });
+            let has_drifted = is_old
+                && relative_change(std::slice::from_ref(size)) >= settings.pod_update_threshold
+                && (!recreates || size.applies_to_new_pod());
+            size.is_change() && (size.is_outside_bounds() || lacks_memory || has_drifted)
+        };
+        let is_due = sizes.iter().any(needs_update);
+        let is_applied = |size: &Size| if is_due && !recreates { needs_update(size) } else { size.applies_to_new_pod() };
+        let is_controlled = !sizes.is_empty();
+        let sizes = sizing::select(&pod.spec, &sizes, limit_ranges, is_applied);
         let method =
             match policy.update_mode {
                 UpdateMode::Recreate if is_due => Method::Evict,
                 UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
                     if sizes.iter().any(|size| pod.restarts_for(size)) { Method::ResizeWithRestart } else { Method::Resize }
                 }
-                UpdateMode::InPlaceOrRecreate if !sizes.is_empty() && pod.has_failed_resize(now) => Method::Evict,
+                UpdateMode::InPlaceOrRecreate if is_controlled && pod.has_failed_resize(now) => Method::Evict,
                 _ => return None,
             };
         pod.meets(&policy.eviction_requirements, &sizes).then_some(Update { pod, sizes, method })
@@ -277,6 +283,21 @@ mod tests {
             (only_up, "500Mi", "", json!({}), None),
         ] {
             assert_eq!(method(&policy, memory, restart, &status), expected, "{policy} {memory} {status}");
+        }
+    }
+
+    #[test]
+    fn low_memory_does_not_cut_a_cpu_request_that_is_within_its_bounds() {
+        let (target, upper) = (json!({"cpu": "25m", "memory": "250Mi"}), json!({"cpu": "9", "memory": "9Gi"}));
+        let recommendation = json!({"containerName": "a", "lowerBound": target, "target": target, "upperBound": upper});
+        let status = json!({"recommendation": {"containerRecommendations": [recommendation]}});
+        let container = json!({"name": "a", "resources": {"requests": {"cpu": "500m", "memory": "64Mi"}}});
+        let pods = [serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()];
+        for mode in ["InPlaceOrRecreate", "Recreate"] {
+            let autoscaler = json!({"spec": {"updatePolicy": {"updateMode": mode}}, "status": status});
+            let autoscaler = serde_json::from_value(autoscaler).unwrap();
+            let updates = updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap());
+            assert_eq!(updates[0].sizes.iter().map(|size| size.resource).collect::<Vec<_>>(), [Resource::Memory], "{mode}");
         }
     }
 }

@@ -96,9 +96,22 @@ pub struct Size {
     pub limit: Option<i64>,
     /// The requests that need no update. They include `request`.
     pub bounds: std::ops::RangeInclusive<i64>,
+    /// False if the recommender reports only a target.
+    pub has_bounds: bool,
 }
 
 impl Size {
+    /// Whether the current request is absent or outside the bounds.
+    pub fn is_outside_bounds(&self) -> bool {
+        self.current.is_none_or(|current| !self.bounds.contains(&current))
+    }
+
+    /// Whether a new pod gets this size. A request within the bounds is not lowered: while the history is short, the target
+    /// reflects little more than an idle start.
+    pub fn applies_to_new_pod(&self) -> bool {
+        !self.has_bounds || self.is_outside_bounds() || Some(self.request) >= self.current
+    }
+
     /// Whether the request changes by more than a rounding error: 1%, or 2 units. Limits are rounded when they are scaled, so
     /// the size of a pod that is already scaled can differ that much from the size of its template.
     pub fn is_change(&self) -> bool {
@@ -135,7 +148,16 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
             let lower = recommendation.lower_bound[resource].map_or(0, cap).min(request);
             let upper = recommendation.upper_bound[resource].map_or(AMOUNT_MAX, cap).max(request);
             let limit = scaled_limit.map(|limit| scale(request, limit, base).max(request));
-            (min <= max).then_some(Size { container: index, resource, current, request, limit, bounds: lower..=upper })
+            let has_bounds = recommendation.lower_bound[resource].or(recommendation.upper_bound[resource]).is_some();
+            (min <= max).then_some(Size {
+                container: index,
+                resource,
+                current,
+                request,
+                limit,
+                bounds: lower..=upper,
+                has_bounds,
+            })
         };
         let with_factor = |factor| pod.containers.iter().enumerate().filter_map(|one| size(one, factor)).collect::<Vec<_>>();
         let mut sizes = with_factor((1, 1));
@@ -155,6 +177,17 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
         }
     }
     all
+}
+
+/// Selects some of a pod's sizes. The other containers' sizes of a resource are added if a LimitRange for the pod requires them.
+pub fn select(pod: &PodSpec, sizes: &[Size], limit_ranges: &[Value], is_wanted: impl Fn(&Size) -> bool) -> Vec<Size> {
+    let of_resource = |resource: Resource| {
+        let all = sizes.iter().filter(|size| size.resource == resource);
+        let wanted: Vec<Size> = all.clone().filter(|size| is_wanted(size)).cloned().collect();
+        let (requests, limits) = totals(pod, resource, &wanted);
+        if Range::new(limit_ranges, "Pod", resource).allows(requests, limits) { wanted } else { all.cloned().collect() }
+    };
+    Resource::ALL.into_iter().flat_map(of_resource).collect()
 }
 
 /// The pod's total request and limit of a resource once `sizes` are applied.
