@@ -28,6 +28,7 @@ pub fn controllers() -> Vec<Controller> {
         Controller::new(volume::binder::start_volumes),
         Controller::new(volume::local::start_claims),
         Controller::new(volume::local::start_volumes),
+        Controller::new(volume::lost::start),
         Controller::new(volume::protection::start_claims),
         Controller::new(volume::protection::start_volumes),
         Controller::new(volume::protection::start_classes),

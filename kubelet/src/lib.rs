@@ -46,6 +46,7 @@ use kontiki_client::events::Recorder;
 use tokio_util::sync::CancellationToken;
 
 pub use self::options::{Certificate, Error, Isolate, Options};
+pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
 use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
 /// Runs the kubelet until `cancel`, or until the machine goes down and all pods have ended.

@@ -25,6 +25,7 @@ use crate::{
     metrics::{self, Count},
     plan::{Action, CallResult, TO_BE_DELETED},
     provider::Group,
+    volumes,
 };
 
 /// Deadline for listing the groups.
@@ -136,7 +137,11 @@ impl Executor {
             }
             Action::Delete { group, removal } => {
                 let (name, deadline, ids) = (group.name.clone(), group.settings.provision_time, vec![removal.id.clone()]);
-                self.call(name, ids, false, spawn(deadline, async move { provider.delete(&group, &removal).await }));
+                let delete = async move {
+                    volumes::check_removal(&client, removal.node.as_deref()).await?;
+                    provider.delete(&group, &removal).await
+                };
+                self.call(name, ids, false, spawn(deadline, delete));
             }
             Action::Label { node, labels } => self.request("label", node.clone(), async move {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));

@@ -14,6 +14,7 @@ pub mod provider;
 mod settings;
 mod state;
 mod storage;
+pub mod volumes;
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::provider::Provider;
 pub use self::{
+    plan::TO_BE_DELETED,
     settings::{GroupSettings, Settings},
     storage::status,
 };

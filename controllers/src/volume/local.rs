@@ -9,7 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Method;
-use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use kontiki_api::{
+    node_volume::NODE_ANNOTATION,
+    resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+};
 use kontiki_client::{Error, Patch, events::EventType, reflector::ObjectKey};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -33,8 +36,6 @@ context!(VolumeContext reads volumes, claims, nodes);
 
 /// What a StorageClass names to have such volumes.
 pub const NAME: &str = "kontiki.io/local";
-/// Annotation of a volume that names the node with its folder.
-const NODE: &str = "kontiki.io/node";
 /// Keeps a volume until its folder is gone.
 const FINALIZER: &str = "kontiki.io/local-volume";
 /// Label by which a volume says where it can be used.
@@ -79,7 +80,7 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
         "kind": "PersistentVolume",
         "metadata": {
             "name": format!("pvc-{}", meta.uid),
-            "annotations": { PROVISIONED_BY: NAME, NODE: node.metadata.name },
+            "annotations": { PROVISIONED_BY: NAME, NODE_ANNOTATION: node.metadata.name },
             "finalizers": [FINALIZER],
         },
         "spec": {
@@ -190,7 +191,7 @@ async fn create_directory(context: &Context, node: &str, volume: &str) -> Result
 }
 
 /// Where a node's kubelet makes and takes away the folder of a volume.
-fn directory_url(node: &str, volume: &str) -> String {
+pub(super) fn directory_url(node: &str, volume: &str) -> String {
     format!("/api/v1/nodes/{node}/proxy/localVolumes/{volume}")
 }
 
@@ -244,7 +245,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
 }
 
 async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<(), Error> {
-    let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE));
+    let (meta, node) = (&volume.metadata, volume.metadata.annotation(NODE_ANNOTATION));
     if context.nodes.get("", node).is_none() {
         // A node that has left the cluster has taken its folders along.
         return Ok(());

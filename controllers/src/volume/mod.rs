@@ -1,13 +1,14 @@
 //! Controllers for PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 //!
 //! They read volumes, claims, classes and pods. [`binding`] matches claims with volumes and [`binder`] applies the result;
-//! [`protection`] blocks the deletion of objects in use; [`local`] provisions volumes as directories on nodes; and
-//! [`attachment`] attaches CSI volumes to nodes.
+//! [`protection`] blocks the deletion of objects in use; [`local`] provisions volumes as directories on nodes;
+//! [`lost`] reports volumes whose data is gone; and [`attachment`] attaches CSI volumes to nodes.
 
 pub mod attachment;
 pub mod binder;
 pub mod binding;
 pub mod local;
+pub mod lost;
 pub mod protection;
 
 use serde::Deserialize;
@@ -45,6 +46,9 @@ pub struct VolumeSpec {
     pub volume_mode: String,
     /// Where it can be used.
     pub node_affinity: Value,
+    /// The source of a `local` or `hostPath` volume.
+    #[serde(alias = "hostPath")]
+    pub local: Value,
     /// Its attributes' class.
     pub volume_attributes_class_name: Option<String>,
     /// The storage driver that brings it, if one does.

@@ -1,4 +1,5 @@
-//! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its path, DELETE removes it.
+//! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its path, DELETE removes it,
+//! and GET reports whether it exists.
 
 use std::io;
 
@@ -14,7 +15,11 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
         return text(StatusCode::BAD_REQUEST, format!("{name:?} is not a valid volume name: {reason}"));
     }
     let (root, volume, is_deleted) = (options.root.clone(), name.to_owned(), *method == Method::DELETE);
+    let is_read = *method == Method::GET;
     let work = move || {
+        if is_read {
+            return root.join(local::DIRECTORY).join(volume).try_exists().map(|exists| serde_json::json!({ "exists": exists }));
+        }
         if is_deleted {
             return local::forget(&root, &volume).map(|()| serde_json::json!({}));
         }

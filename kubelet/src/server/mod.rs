@@ -245,7 +245,7 @@ impl Shared {
                 Err(refusal) => refusal,
             },
             (&Method::GET, ["runningpods"]) => self.list(),
-            (&Method::POST | &Method::DELETE, ["localVolumes", name]) => {
+            (&Method::GET | &Method::POST | &Method::DELETE, ["localVolumes", name]) => {
                 local_volumes::answer(&self.options, request.method(), name).await
             }
             (&Method::GET, ["logs", ..]) => self.system_logs(&path, &query).await,

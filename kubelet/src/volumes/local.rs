@@ -10,15 +10,15 @@ use std::{
 
 use crate::walk;
 
-/// Where they lie, below the kubelet's own folder.
-const FOLDER: &str = "local-volumes";
+/// Their parent, relative to the kubelet's root directory.
+pub const DIRECTORY: &str = "local-volumes";
 /// What the name of a folder begins with while its files are deleted. No object's name does.
 const DELETED: &str = ".deleted-";
 
 /// Makes a volume's folder, in which any user may write, as in those of other provisioners of local folders. One that is
 /// there stays as it is.
 pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
-    let path = std::path::absolute(root)?.join(FOLDER).join(name);
+    let path = std::path::absolute(root)?.join(DIRECTORY).join(name);
     if !path.is_dir() {
         fs::create_dir_all(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
@@ -28,7 +28,7 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
 
 /// Takes a volume's folder away; its files go with [`sweep`].
 pub fn forget(root: &Path, name: &str) -> io::Result<()> {
-    let folder = root.join(FOLDER);
+    let folder = root.join(DIRECTORY);
     match fs::rename(folder.join(name), folder.join(format!("{DELETED}{name}"))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
@@ -45,7 +45,7 @@ pub fn sweep_aside(root: PathBuf) {
 }
 
 fn sweep(root: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(root.join(FOLDER)) {
+    let entries = match fs::read_dir(root.join(DIRECTORY)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
@@ -78,7 +78,7 @@ mod tests {
         assert!(!path.exists() && other.exists());
         forget(root.path(), "pvc-1").unwrap();
         sweep(root.path()).unwrap();
-        let left: Vec<_> = fs::read_dir(root.path().join(FOLDER)).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let left: Vec<_> = fs::read_dir(root.path().join(DIRECTORY)).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert_eq!(left, [other]);
     }
 }

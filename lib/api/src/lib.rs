@@ -22,6 +22,7 @@ pub mod kubeconfig;
 pub mod managed;
 pub mod names;
 pub mod node_selector;
+pub mod node_volume;
 pub mod object;
 pub mod openapi;
 pub mod patch;

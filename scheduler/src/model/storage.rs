@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_api::{node_selector::NodeSelector, quantity::Quantity, selector::LabelSelector};
+use kontiki_api::{node_selector::NodeSelector, node_volume::NodeVolume, quantity::Quantity, selector::LabelSelector};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -113,6 +113,8 @@ pub struct Volume {
     pub metadata: Meta,
     /// Nodes that reach it.
     pub node_affinity: Option<NodeSelector>,
+    /// Set if a node stores its data.
+    pub on_node: Option<NodeVolume>,
     /// Class; empty for none.
     pub class: String,
     /// Access modes.
@@ -139,6 +141,7 @@ impl From<Value> for Volume {
         let claim = value.pointer("/spec/claimRef").filter(|claim| claim.is_object());
         let csi = value.pointer("/spec/csi").filter(|csi| csi.is_object());
         Self {
+            on_node: NodeVolume::of(&value),
             node_affinity: value.pointer("/spec/nodeAffinity/required").and_then(NodeSelector::parse),
             class: class(&value, &metadata),
             access_modes: texts(&value, "/spec/accessModes"),

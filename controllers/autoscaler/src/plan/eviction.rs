@@ -77,3 +77,10 @@ pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     let is_unprotected = namespace == "kube-system" && budgets.is_empty() && safe_to_evict(pod) != Some(true);
     blocked_by(pod, "is a system pod without a PodDisruptionBudget").filter(|_| is_unprotected)
 }
+
+/// A volume whose data would be lost with the node. No annotation overrides this.
+pub fn volume_blocker(node: &Node, cluster: &Cluster) -> Option<String> {
+    let mut volumes = cluster.volumes.values().filter_map(|volume| volume.on_node.as_ref());
+    let volume = volumes.find(|volume| volume.placement.includes(&node.metadata.name, &node.metadata.labels))?;
+    Some(format!("it holds {volume}"))
+}

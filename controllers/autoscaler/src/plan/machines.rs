@@ -80,6 +80,9 @@ impl Pass<'_> {
         let mut machines = std::mem::take(&mut state.machines);
         machines.retain_mut(|machine| {
             let node = machine.node.as_ref().and_then(|name| cluster.node(name)).map(|info| &info.node);
+            if let Some(node) = node {
+                self.keep_for_volumes(machine, node, cluster);
+            }
             match machine.phase {
                 Phase::Starting { .. } => return self.advance_start(group, machine, node, state),
                 Phase::Draining { .. } => self.advance_drain(machine, node),
@@ -105,6 +108,18 @@ impl Pass<'_> {
             }
         }
         state.machines = machines;
+    }
+
+    /// Cancels the removal of a node that holds a volume.
+    fn keep_for_volumes(&mut self, machine: &mut Machine, node: &Node, cluster: &Cluster) {
+        if machine.is_leaving()
+            && !self.input.running.contains(&machine.id)
+            && let Some(volume) = eviction::volume_blocker(node, cluster)
+        {
+            self.event("Node", &node.metadata, EventType::Warning, "ScaleDownFailed", format!("node is kept: {volume}"));
+            let was_cordoned = matches!(machine.phase, Phase::Draining { was_cordoned: true, .. });
+            machine.enter(Phase::Restoring { was_cordoned }, self.input.now);
+        }
     }
 
     /// For a provider that names its machines itself: assigns new nodes to the oldest requests, and tracks machines that the

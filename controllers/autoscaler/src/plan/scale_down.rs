@@ -113,7 +113,9 @@ impl Pass<'_> {
         let of_pod = |pod: &Arc<Pod>| eviction::pod_blocker(pod).or_else(|| eviction::budget_blocker(pod, simulation.cluster()));
         let pods = self.pods_on(&node.metadata.name).filter(|pod| eviction::must_move(pod));
         // The smallest reason is the same in every pass.
-        eviction::node_blocker(node).or_else(|| pods.filter_map(of_pod).min())
+        eviction::node_blocker(node)
+            .or_else(|| eviction::volume_blocker(node, simulation.cluster()))
+            .or_else(|| pods.filter_map(of_pod).min())
     }
 }
 

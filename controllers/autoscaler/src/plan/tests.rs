@@ -22,6 +22,7 @@ struct World {
     nodes: Vec<Node>,
     pods: Vec<Arc<Pod>>,
     budgets: Vec<Value>,
+    volume: Option<Value>,
     daemon_sets: Vec<Arc<DaemonSet>>,
     results: Vec<CallResult>,
     running: BTreeSet<String>,
@@ -71,6 +72,7 @@ impl World {
             nodes: Vec::new(),
             pods: Vec::new(),
             budgets: Vec::new(),
+            volume: None,
             daemon_sets: Vec::new(),
             results: Vec::new(),
             running: BTreeSet::new(),
@@ -112,6 +114,7 @@ impl World {
         for budget in &self.budgets {
             cluster.budgets.insert(("n".into(), "b".into()), Arc::new(serde_json::from_value(budget.clone()).unwrap()));
         }
+        cluster.volumes.extend(self.volume.clone().map(|volume| ("v".to_owned(), Arc::new(volume.into()))));
         cluster.reorder();
         let contents = |cluster: &Cluster| -> Vec<_> {
             let pods =
@@ -354,4 +357,23 @@ fn empty_nodes_go_together_down_to_the_minimum_but_not_during_an_outage() {
     world.after(10);
     assert_eq!(world.after(600), "cordon a1, cordon a2");
     world.assert_event("group a is at its minimum size");
+}
+
+#[test]
+fn node_with_a_volume_is_kept_in_every_state() {
+    let term = json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": ["a1"] }] });
+    let affinity = json!({ "required": { "nodeSelectorTerms": [term] } });
+    let spec = json!({ "local": {}, "nodeAffinity": affinity, "claimRef": { "namespace": "n", "name": "data" } });
+    for (is_ready, is_draining) in [(true, false), (false, false), (true, true)] {
+        let mut world = World::new(vec![group("a", "2", 9)]);
+        world.join("a1");
+        world.nodes[0].status.is_ready = is_ready;
+        world.after(0);
+        if is_draining {
+            assert_eq!(world.after(3600), "cordon a1");
+        }
+        world.volume = Some(json!({ "metadata": { "name": "v" }, "spec": spec }));
+        assert_eq!([1, 3600, 3600].map(|seconds| world.after(seconds)), ["", "", ""]);
+        world.assert_event("kept: it holds volume v of claim n/data");
+    }
 }

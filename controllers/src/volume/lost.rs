@@ -1,0 +1,105 @@
+//! Sets the `VolumeLost` condition of a claim while its volume's node, or its directory on that node, is gone.
+//!
+//! It deletes nothing, because the node may return with its data.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::Method;
+use jiff::Timestamp;
+use kontiki_api::{
+    node_volume::{LOST_CONDITION, NODE_ANNOTATION, Placement},
+    object::meta,
+    resources::PERSISTENT_VOLUME_CLAIMS,
+};
+use kontiki_client::{Error, events::EventType, reflector::ObjectKey};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::{Claim, Volume, local};
+use crate::{
+    conditional_write::write_status,
+    context::context,
+    node_lifecycle::Node,
+    pod_control::reference,
+    run::{self, Reconciled},
+};
+
+context!(Context reads claims, volumes, nodes);
+
+/// How often a directory is checked: a disk can be replaced without any change of its Node.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Starts the controller.
+pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    let queue = run::queue("lost_volume");
+    run::enqueue_changed(&context.volumes, &queue);
+    let (shared, add) = (Arc::clone(context), Arc::clone(&queue));
+    context.nodes.on_change(move |change| {
+        if change.old.as_deref().map(is_ready) == change.new.as_deref().map(is_ready) {
+            return;
+        }
+        let Some(node) = change.new.as_ref().or(change.old.as_ref()) else { return };
+        // Other provisioners' volumes are left to the periodic check, which keeps this scan cheap.
+        let is_on_node = |volume: &Arc<Volume>| volume.metadata.annotation(NODE_ANNOTATION) == node.metadata.name;
+        shared.volumes.list().into_iter().filter(is_on_node).for_each(|volume| add.add(volume.metadata.key()));
+    });
+    run::controller(context, &queue, "lost_volume", cancel, reconcile)
+}
+
+fn is_ready(node: &Node) -> bool {
+    node.condition("Ready").is_some_and(|ready| ready.status == "True")
+}
+
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+    let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
+    let provisioned_on = Some(volume.metadata.annotation(NODE_ANNOTATION)).filter(|node| !node.is_empty());
+    let placement = Placement::new(&volume.spec.node_affinity, volume.spec.local.is_object(), provisioned_on);
+    let Some((placement, bound)) = placement.zip(volume.spec.claim_ref.as_ref()) else { return Ok(None) };
+    let again = Some(CHECK_INTERVAL);
+    let Some(claim) = context.claims.get(&bound.namespace, &bound.name).filter(|claim| claim.metadata.uid == bound.uid) else {
+        return Ok(again);
+    };
+    let is_included = |node: &Arc<Node>| placement.includes(&node.metadata.name, &node.metadata.labels);
+    let loss = match provisioned_on.and_then(|name| context.nodes.get("", name)) {
+        Some(node) => {
+            let Some(exists) = directory_exists(&context, &node, &key.name).await else { return Ok(again) };
+            (!exists).then(|| {
+                ("DirectoryGone", format!("the directory of volume {} is missing on node {}", key.name, node.metadata.name))
+            })
+        }
+        None if context.nodes.list().iter().any(is_included) => None,
+        None => Some(("NodeGone", placement.describe_loss(&key.name))),
+    };
+    set_condition(&context, &claim, loss).await.map(|()| again)
+}
+
+/// Returns `None` if the kubelet does not respond, or is too old to have the route.
+async fn directory_exists(context: &Context, node: &Node, volume: &str) -> Option<bool> {
+    if !is_ready(node) {
+        return None;
+    }
+    let request = context.client().request(Method::GET, local::directory_url(&node.metadata.name, volume), "", Bytes::new());
+    serde_json::from_slice::<Value>(&tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?).ok()?["exists"].as_bool()
+}
+
+/// `loss` is the condition's reason and message; `None` removes it.
+async fn set_condition(context: &Context, claim: &Claim, loss: Option<(&'static str, String)>) -> Result<(), Error> {
+    let mut conditions = claim.status["conditions"].as_array().cloned().unwrap_or_default();
+    let previous = conditions.extract_if(.., |condition| condition["type"] == LOST_CONDITION).last().unwrap_or_default();
+    if previous["reason"].as_str() == loss.as_ref().map(|(reason, _)| *reason) {
+        return Ok(());
+    }
+    if let Some((reason, message)) = loss {
+        let now = meta::time(Timestamp::now());
+        conditions.push(
+            json!({ "type": LOST_CONDITION, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now }),
+        );
+        let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
+        context.recorder.by("persistentvolume-controller").event(&object, EventType::Warning, LOST_CONDITION, message);
+    }
+    let wanted = json!({ "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()) });
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &wanted).await.map(drop)
+}

@@ -1,0 +1,126 @@
+//! PersistentVolumes whose data is stored on a node's own disks, and is therefore lost with that node.
+
+use serde_json::{Value, json};
+
+use crate::{
+    node_selector::NodeSelector,
+    object::{meta, text},
+    selector::LabelSource,
+};
+
+/// Annotation with the node on which the built-in provisioner created a volume.
+pub const NODE_ANNOTATION: &str = "kontiki.io/node";
+/// Condition of a claim whose volume's node or directory is gone.
+pub const LOST_CONDITION: &str = "VolumeLost";
+/// Last segments of the topology keys with which CSI drivers select a single node.
+const NODE_KEYS: [&str; 6] = ["hostname", "node", "nodename", "nodeid", "instance", "metadata.name"];
+
+/// The nodes that may store a volume's data.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Placement {
+    /// `None` for a `hostPath` volume without node affinity, which has data wherever one of its pods ran.
+    affinity: Option<NodeSelector>,
+    /// The nodes that the volume refers to by name. They match even if their Node or its labels are gone.
+    names: Vec<String>,
+}
+
+impl Placement {
+    /// Returns `None` for network storage. `is_path` is true for `local` and `hostPath` volumes, and `node` is the value of
+    /// [`NODE_ANNOTATION`].
+    #[must_use]
+    pub fn new(node_affinity: &Value, is_path: bool, node: Option<&str>) -> Option<Self> {
+        fn items(list: &Value) -> impl Iterator<Item = &Value> {
+            list.as_array().into_iter().flatten()
+        }
+        let selects_node = |requirement: &&Value| {
+            let key = text(requirement, "/key").rsplit('/').next().unwrap_or_default();
+            requirement["operator"] == "In" && NODE_KEYS.iter().any(|known| key.eq_ignore_ascii_case(known))
+        };
+        let terms = items(&node_affinity["required"]["nodeSelectorTerms"]);
+        let requirements = terms.flat_map(|term| items(&term["matchExpressions"]).chain(items(&term["matchFields"])));
+        let values = requirements.filter(selects_node).flat_map(|requirement| items(&requirement["values"]));
+        let mut names: Vec<String> = node.into_iter().chain(values.filter_map(Value::as_str)).map(str::to_owned).collect();
+        names.dedup();
+        let affinity = node_affinity.get("required").and_then(NodeSelector::parse);
+        (is_path || !names.is_empty()).then_some(Self { affinity, names })
+    }
+
+    /// Whether this node may store the data.
+    #[must_use]
+    pub fn includes(&self, node: &str, labels: &impl LabelSource) -> bool {
+        self.names.iter().any(|name| name == node) || self.affinity.as_ref().is_none_or(|affinity| affinity.matches(node, labels))
+    }
+
+    /// Describes a volume whose node does not exist.
+    #[must_use]
+    pub fn describe_loss(&self, volume: &str) -> String {
+        match self.names.first() {
+            Some(node) => format!("volume {volume} was stored on node {node}, which is gone"),
+            None => format!("the node that stored volume {volume} is gone"),
+        }
+    }
+}
+
+/// A PersistentVolume that has a [`Placement`], in any phase and with any reclaim policy.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NodeVolume {
+    /// Name of the PersistentVolume.
+    pub name: String,
+    /// `NAMESPACE/NAME` of the claim that is or was bound to it.
+    pub claim: Option<String>,
+    /// Where its data is.
+    pub placement: Placement,
+}
+
+impl NodeVolume {
+    /// Returns `None` for network storage.
+    #[must_use]
+    pub fn of(volume: &Value) -> Option<Self> {
+        let spec = &volume["spec"];
+        let is_path = spec["local"].is_object() || spec["hostPath"].is_object();
+        Some(Self {
+            placement: Placement::new(&spec["nodeAffinity"], is_path, meta::annotation(volume, NODE_ANNOTATION))?,
+            name: meta::name(volume).to_owned(),
+            claim: spec["claimRef"]["name"].as_str().map(|name| format!("{}/{name}", text(spec, "/claimRef/namespace"))),
+        })
+    }
+
+    /// Those of `volumes` that the node `name` may store. `node` is its Node, if that exists.
+    pub fn on_node<'a>(volumes: impl IntoIterator<Item = &'a Value>, name: &str, node: Option<&Value>) -> Vec<Self> {
+        let labels = node.map_or_else(|| json!({}), |node| node["metadata"]["labels"].clone());
+        volumes.into_iter().filter_map(Self::of).filter(|volume| volume.placement.includes(name, &labels)).collect()
+    }
+}
+
+impl std::fmt::Display for NodeVolume {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "volume {}", self.name)?;
+        self.claim.as_ref().map_or(Ok(()), |claim| write!(formatter, " of claim {claim}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_volumes_on_the_nodes_disks_are_found() {
+        let node = json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "z", "disk": "ssd", "lvm.test/nodeID": "7"}}});
+        for (source, key, value, expected) in [
+            ("local", "kubernetes.io/hostname", "a", true),
+            ("local", "kubernetes.io/hostname", "b", false),
+            ("local", "disk", "ssd", true),
+            ("csi", "lvm.test/nodeID", "7", true),
+            ("csi", "topology.kubernetes.io/zone", "z", false),
+            ("hostPath", "", "", true),
+            ("nfs", "", "", false),
+        ] {
+            let mut volume = json!({"spec": {source: {}}});
+            if !key.is_empty() {
+                let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+                volume["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [term]}});
+            }
+            assert_eq!(!NodeVolume::on_node([&volume], "a", Some(&node)).is_empty(), expected, "{volume}");
+        }
+    }
+}
