@@ -26,6 +26,8 @@ pub struct Session {
     pub namespace: String,
     /// Whether `--namespace` was given.
     pub explicit_namespace: bool,
+    /// Whether `--namespace` was given without a name.
+    pub blank_namespace: bool,
     request_timeout: Option<Duration>,
     discovery: OnceCell<Discovery>,
 }
@@ -47,6 +49,7 @@ impl Session {
         Ok(Self {
             namespace: namespace.unwrap_or(client.namespace()).to_owned(),
             explicit_namespace: namespace.is_some(),
+            blank_namespace: connection.namespace.as_deref().is_some_and(|name| name.trim().is_empty()),
             client,
             request_timeout: connection.request_timeout.filter(|timeout| !timeout.is_zero()),
             discovery: OnceCell::new(),

@@ -67,6 +67,13 @@ impl Query {
     }
 }
 
+/// Rejects a selector without a term, as from unset shell variables, which would otherwise select everything.
+pub fn refuse_blank(flag: &str, selector: Option<&str>) -> Result<()> {
+    let is_blank = selector.is_some_and(|selector| selector.split(',').all(|term| term.trim().is_empty()));
+    ensure!(!is_blank, "{flag} is blank, which would select everything");
+    Ok(())
+}
+
 /// Splits `TYPE/NAME`.
 pub fn split(argument: &str) -> Result<(&str, &str)> {
     let Some((kind, name)) = argument.split_once('/') else {

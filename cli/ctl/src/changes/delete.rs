@@ -5,7 +5,7 @@ use std::{io::IsTerminal, process::ExitCode, time::Duration};
 use anyhow::{Error, Result, ensure};
 use clap::ArgAction;
 use futures::{StreamExt, stream};
-use kontiki_api::object::meta;
+use kontiki_api::{node_volume::NodeVolume, object::meta, resources::PERSISTENT_VOLUMES};
 use kontiki_proto::api;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
@@ -16,12 +16,14 @@ use super::{
     requests::{self, CONCURRENCY},
 };
 use crate::{
+    discovery::ResourceType,
     dry_run::{DryRun, DryRunFlag},
     duration, error,
     object::Object,
     output,
     printers::OutputFlags,
     session::Session,
+    targets::Target,
 };
 
 /// The end of the help text.
@@ -93,6 +95,7 @@ impl Arguments {
         let (targets, mut errors) = self.selection.targets(session, &self.scope).await?;
         let has_names = targets.iter().any(|target| target.name.is_some());
         ensure!(!has_names || !self.scope.all, "name cannot be provided when --all is specified");
+        ensure!(has_names || !session.blank_namespace, "--namespace is blank");
         if options.grace_period_seconds == Some(0) {
             output::note(
                 "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The \
@@ -118,6 +121,7 @@ impl Arguments {
             output::note("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
         }
 
+        warn_of_volumes(session, &objects).await;
         let mut terminating = Vec::new();
         let (this, options) = (&self, &options);
         let deletions = objects.iter().map(|object| async move { (object, this.delete(session, object, options).await) });
@@ -129,6 +133,9 @@ impl Arguments {
                     terminating.extend(left);
                 }
                 Err(error) if error::is_not_found(&error) && self.ignore_not_found.unwrap_or(!has_names) => {}
+                Err(error)
+                    if !has_names
+                        && error::status(&error).is_some_and(|status| status.code == 409 && status.message.contains("UID")) => {}
                 Err(error) => errors.push(error),
             }
         }
@@ -159,8 +166,28 @@ impl Arguments {
         if self.dry_run.mode == DryRun::Client {
             return Ok(None);
         }
-        let left = requests::decode(object, &requests::delete(session, object, options.clone()).await?)?;
+        // A listed object has a UID, which spares a successor that the selector may not match.
+        let request = api::DeleteOptions { uid: object.uid().to_owned(), ..options.clone() };
+        let left = requests::decode(object, &requests::delete(session, object, request).await?)?;
         Ok(Some(left).filter(|left| meta::is_deleting(&left.value) && !options.dry_run))
+    }
+}
+
+/// Names the volumes that lose their node.
+async fn warn_of_volumes(session: &Session, objects: &[Object]) {
+    let nodes: Vec<&Object> = objects.iter().filter(|object| object.resource.is("", "Node")).collect();
+    if nodes.is_empty() {
+        return;
+    }
+    let volumes = match session.list(&Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "")).await {
+        Ok(list) => list.items,
+        Err(error) => return output::note(format_args!("Warning: cannot check whether the nodes hold volumes: {error:#}")),
+    };
+    for node in nodes {
+        let live = requests::read(session, node).await.ok().flatten().map(|node| node.value);
+        for volume in NodeVolume::on_node(volumes.iter().map(|volume| &volume.value), node.name(), live.as_ref()) {
+            output::note(format_args!("Warning: node {} holds {volume}; its files stay on that machine's disk", node.name()));
+        }
     }
 }
 

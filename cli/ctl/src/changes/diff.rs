@@ -10,11 +10,12 @@ use similar::TextDiff;
 use super::{
     apply::{
         configuration::LAST_APPLIED,
-        writer::{Done, Entry, Method, Options, Writer},
+        writer::{Entry, Method, Options, Writer},
     },
     flags::Input,
+    preview,
 };
-use crate::{dry_run::DryRun, output, printers::yaml, session::Session};
+use crate::{dry_run::DryRun, object::text, output, printers::yaml, session::Session};
 
 /// The end of the help text.
 pub const EXIT_CODES: &str = "Exits with 0 if nothing would change, 1 if something would, and 2 after an error.
@@ -46,18 +47,31 @@ struct Pair {
 impl Arguments {
     /// Prints the differences.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        let options = Options { dry_run: DryRun::Server, validation: self.input.validate, annotates: false, needs_states: true };
+        let options = Options {
+            dry_run: DryRun::Server,
+            validation: self.input.validate,
+            annotates: false,
+            needs_states: true,
+            is_conditional: false,
+        };
         let mut writer = Writer::new(session, &self.method, options)?;
         let manifests = self.input.read()?;
         session.discovery().await?;
-        let mut pairs = Vec::new();
-        for entry in writer.apply(&manifests.iter().collect::<Vec<_>>()).await {
-            match entry {
-                Entry::Done(done) => pairs.push(self.pair(done)),
-                Entry::Failed { error, .. } => return Err(error),
-            }
+        let (mut pairs, mut created) = (Vec::new(), Vec::new());
+        for (manifest, entry) in manifests.iter().zip(writer.apply(&manifests.iter().collect::<Vec<_>>()).await) {
+            let (live, merged) = match entry {
+                Entry::Done(done) => (done.before.map(|live| live.value).unwrap_or_default(), done.after.value),
+                Entry::Failed { error, .. } => {
+                    (Value::Null, preview::dependent(session, manifest, &created, error, self.input.validate).await?)
+                }
+            };
+            created.extend(live.is_null().then(|| merged.clone()));
+            pairs.push(self.pair(live, merged));
         }
+        // Of several manifests for one object, the last counts.
+        pairs.reverse();
         pairs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
+        pairs.dedup_by(|earlier, last| earlier.file_name == last.file_name);
         if let Some(program) = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty()) {
             return run_external(&program, &pairs);
         }
@@ -73,11 +87,10 @@ impl Arguments {
         Ok(if pairs.is_empty() { ExitCode::SUCCESS } else { DIFFERENT.into() })
     }
 
-    fn pair(&self, done: Done) -> Pair {
-        let (resource, after) = (&done.after.resource, &done.after);
-        let parts = [&resource.api_version().replace('/', "."), &resource.kind, after.namespace(), after.name()];
-        let (file_name, is_secret) = (parts.join("."), resource.is("", "Secret"));
-        let (mut live, mut merged) = (done.before.map(|live| live.value).unwrap_or_default(), done.after.value);
+    fn pair(&self, mut live: Value, mut merged: Value) -> Pair {
+        let (api_version, kind) = (text(&merged["apiVersion"]), text(&merged["kind"]));
+        let parts = [&api_version.replace('/', "."), kind, meta::namespace(&merged), meta::name(&merged)];
+        let (file_name, is_secret) = (parts.join("."), (api_version, kind) == ("v1", "Secret"));
         if is_secret && !self.show_secrets {
             mask(&mut live, &mut merged);
         }
@@ -97,6 +110,9 @@ fn mask(live: &mut Value, merged: &mut Value) {
     for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")] {
         for (key, value) in secret.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
             *value = if other.get(key).is_some_and(|other| other != value) { changed } else { "***" }.into();
+        }
+        for value in secret.get_mut("stringData").and_then(Value::as_object_mut).into_iter().flat_map(|data| data.values_mut()) {
+            *value = "***".into();
         }
         if let Some(recorded) = secret.pointer_mut("/metadata/annotations").and_then(|all| all.get_mut(LAST_APPLIED)) {
             *recorded = "***".into();

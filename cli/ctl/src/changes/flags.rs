@@ -8,7 +8,7 @@ use crate::{
     manifest::{Files, Manifest},
     object::Object,
     session::Session,
-    targets::{Query, Target},
+    targets::{Query, Target, refuse_blank},
 };
 
 /// What an unknown field in a manifest causes.
@@ -54,6 +54,7 @@ impl Input {
     /// Reads the manifests that match the selector.
     pub fn read(&self) -> Result<Vec<Manifest>> {
         ensure!(!self.files.is_empty(), "must specify -f with a file, a directory, or - for standard input");
+        refuse_blank("--selector", self.selector.as_deref())?;
         read_matching(&self.files, self.selector.as_deref())
     }
 }
@@ -98,6 +99,10 @@ pub struct Scope {
 impl Selection {
     /// Resolves the types. A manifest that names no known object gives an error beside the other targets.
     pub async fn targets(&self, session: &Session, scope: &Scope) -> Result<(Vec<Target>, Vec<Error>)> {
+        if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/')) {
+            refuse_blank("--selector", self.selector.as_deref())?;
+            refuse_blank("--field-selector", scope.field_selector.as_deref())?;
+        }
         if self.files.is_empty() {
             let query = Query {
                 arguments: self.arguments.clone(),

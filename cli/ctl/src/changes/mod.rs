@@ -6,6 +6,7 @@ mod delete;
 mod diff;
 mod flags;
 mod kinds;
+mod preview;
 mod readiness;
 mod report;
 mod requests;

@@ -3,7 +3,7 @@
 use kontiki_api::object::{condition, field, meta, text};
 use serde_json::Value;
 
-use crate::discovery::ResourceType;
+use crate::{discovery::ResourceType, object::items};
 
 /// The annotation with the revision of a Deployment or of its ReplicaSet.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -64,6 +64,24 @@ pub fn rollback_message(deployment: &Value) -> Option<&str> {
     (revision(deployment)? <= failed.saturating_add(1)).then_some(message)
 }
 
+/// Reduces the container statuses of an applied Pod to those whose image the apply changed, for [`state`].
+pub fn keep_replaced_containers(applied: &mut Value, before: Option<&Value>) {
+    let containers =
+        items(&applied["spec"]["containers"]).iter().zip(before.map_or(&[][..], |pod| items(&pod["spec"]["containers"])));
+    let replaced: Vec<Value> =
+        containers.filter(|(new, old)| new["image"] != old["image"]).map(|(new, _)| new["name"].clone()).collect();
+    if let Some(Value::Array(statuses)) = applied.pointer_mut("/status/containerStatuses") {
+        statuses.retain(|status| replaced.contains(&status["name"]));
+    }
+}
+
+/// Whether a Pod's status still describes a container from before the apply.
+fn runs_replaced_container(applied: &Value, live: &Value) -> bool {
+    let [replaced, current] = [applied, live].map(|pod| items(&pod["status"]["containerStatuses"]));
+    let is_current = |old: &Value| current.iter().any(|status| status["containerID"] == old["containerID"]);
+    live["status"]["phase"] == "Running" && replaced.iter().any(is_current)
+}
+
 /// The state of the rollout that the write of `applied` started. `live` is the object at a later time.
 pub fn state(applied: &Value, live: Option<&Value>) -> State {
     let Some(live) = live.filter(|live| meta::uid(live) == meta::uid(applied)) else {
@@ -72,8 +90,10 @@ pub fn state(applied: &Value, live: Option<&Value>) -> State {
         return State::Failed(if has_ttl { "deleted by its TTL before its result was read" } else { "deleted" }.to_owned());
     };
     match text(live, "/kind") {
+        _ if meta::generation(live) < meta::generation(applied) => State::Pending("waiting for the controller".to_owned()),
         "Job" => job(live),
         _ if meta::is_deleting(live) => State::Failed("being deleted".to_owned()),
+        "Pod" if runs_replaced_container(applied, live) => State::Pending("waiting for the new image".to_owned()),
         "Pod" => pod(live),
         _ if !is_observed(live) => State::Pending("waiting for the controller".to_owned()),
         "Deployment" => deployment(applied, live),
@@ -103,7 +123,8 @@ fn deployment(applied: &Value, live: &Value) -> State {
         return State::Ready("paused".to_owned());
     }
     // With automatic rollback, an exceeded deadline fails the wait a moment before the controller restores the template.
-    if exceeded_deadline(live) {
+    // One that had passed before the apply says nothing about it: the apply may have repaired the cause.
+    if exceeded_deadline(live) && condition(live, "Progressing") != condition(applied, "Progressing") {
         return State::Failed("exceeded its progress deadline".to_owned());
     }
     let (desired, updated) = (count(live, "spec.replicas"), count(live, "status.updatedReplicas"));
@@ -203,5 +224,26 @@ mod tests {
         assert!(matches!(state(&live, Some(&live)), State::Ready(_)));
         live["metadata"]["annotations"][REVISION] = "4".into();
         assert_eq!(rollback_message(&live), None);
+    }
+
+    #[test]
+    fn status_from_before_the_apply_decides_nothing() {
+        let exceeded = |time: &str| {
+            let condition = json!({"type": "Progressing", "reason": "ProgressDeadlineExceeded", "lastUpdateTime": time});
+            workload("Deployment", json!({"replicas": 1}), json!({"conditions": [condition]}))
+        };
+        assert!(matches!(state(&exceeded("1"), Some(&exceeded("1"))), State::Pending(_)));
+        assert!(matches!(state(&exceeded("1"), Some(&exceeded("2"))), State::Failed(_)));
+
+        let pod = |image: &str, id: &str| {
+            let (ready, container) = (json!({"type": "Ready", "status": "True"}), json!({"name": "c", "containerID": id}));
+            let status = json!({"phase": "Running", "conditions": [ready], "containerStatuses": [container]});
+            workload("Pod", json!({"containers": [{"name": "c", "image": image}]}), status)
+        };
+        for (image, id, is_ready) in [("old", "1", true), ("new", "1", false), ("new", "2", true)] {
+            let mut applied = pod(image, "1");
+            keep_replaced_containers(&mut applied, Some(&pod("old", "1")));
+            assert_eq!(matches!(state(&applied, Some(&pod(image, id))), State::Ready(_)), is_ready, "{image} {id}");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The API calls of the commands, on objects instead of messages. The server's warnings are printed here.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use futures::{StreamExt, stream};
@@ -207,4 +207,11 @@ pub async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
 /// The error of a wait for an object that took too long.
 pub fn timed_out(object: &Object) -> anyhow::Error {
     anyhow!("timed out waiting for the condition on {}/{}", object.resource.resource, object.name())
+}
+
+/// Sleeps before a retry: 10 ms at first and a second at most, with jitter.
+pub async fn back_off(attempts: &mut u32) {
+    let delay = Duration::from_millis(10 << (*attempts).min(7));
+    *attempts += 1;
+    tokio::time::sleep(delay.mul_f64(rand::random_range(0.4..0.8))).await;
 }

@@ -71,6 +71,7 @@ impl Arguments {
     }
 
     async fn drain_all(&self, session: &Session) -> Result<ExitCode> {
+        crate::targets::refuse_blank("--pod-selector", self.pod_selector.as_deref())?;
         let selector = self.pod_selector.as_deref().unwrap_or_default();
         LabelSelector::parse(selector).map_err(|why| anyhow!("invalid --pod-selector: {why}"))?;
         let nodes = self.selection.read(session).await?;

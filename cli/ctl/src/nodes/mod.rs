@@ -48,6 +48,7 @@ impl Selection {
         let selector = self.selector.clone().unwrap_or_default();
         ensure!(!self.nodes.is_empty() || !selector.is_empty(), "expected the name of a node, or a selector (-l)");
         ensure!(self.nodes.is_empty() || selector.is_empty(), "cannot specify both a node name and a --selector option");
+        crate::targets::refuse_blank("--selector", self.selector.as_deref().filter(|_| self.nodes.is_empty()))?;
         let query = match selector.is_empty() {
             true => Query::default_type(self.nodes.clone(), "nodes"),
             false => Query { arguments: vec!["nodes".into()], label_selector: selector, ..Query::default() },

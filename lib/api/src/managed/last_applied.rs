@@ -34,6 +34,8 @@ pub(super) fn follow(object: &mut Value, config: &Value) {
     }
     let mut applied = config.clone();
     forget(&mut applied);
+    // It is a precondition of this request, and kubectl would fail to remove it in its next client-side apply.
+    meta::remove(&mut applied, "resourceVersion");
     object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", spelled(&applied)).into();
     if !annotations_fit(object) {
         forget(object);

@@ -11,14 +11,16 @@ use crate::output;
 pub struct Interrupts {
     signals: Vec<Signal>,
     has_occurred: bool,
+    /// SIGINT and SIGTERM only. When a terminal closes, the shell and the kernel each send a SIGHUP.
+    deliberate: usize,
 }
 
 impl Interrupts {
-    /// Replaces the default action of SIGINT, SIGTERM and SIGHUP for the rest of the process.
+    /// Replaces the default action of SIGHUP, SIGINT and SIGTERM for the rest of the process.
     pub fn catch() -> Result<Self> {
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+        let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
         let signals = kinds.into_iter().map(signal).collect::<Result<_, _>>().context("install signal handlers")?;
-        Ok(Self { signals, has_occurred: false })
+        Ok(Self { signals, ..Self::default() })
     }
 
     /// Waits for a signal that no earlier call has seen.
@@ -26,20 +28,27 @@ impl Interrupts {
         if self.signals.is_empty() {
             return future::pending().await;
         }
-        future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
+        let (_, index, _) = future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
         self.has_occurred = true;
+        self.deliberate += usize::from(index > 0);
+    }
+
+    /// Waits for the second SIGINT or SIGTERM.
+    pub async fn abort(&mut self) {
+        while self.deliberate < 2 {
+            let before = self.deliberate;
+            self.next().await;
+            if (before, self.deliberate) == (0, 1) {
+                output::note("Finishing, so that the previous state is restored. Interrupt again to exit at once.");
+            }
+        }
     }
 
     /// Completes `work` despite a first signal, because the result of an abandoned write is unknown. `None` after a second one.
     pub async fn defer<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let twice = async {
-            self.next().await;
-            output::note("Finishing the writes in progress before restoring. Interrupt again to exit at once.");
-            self.next().await;
-        };
         tokio::select! {
             result = work => Some(result),
-            () = twice => None,
+            () = self.abort() => None,
         }
     }
 

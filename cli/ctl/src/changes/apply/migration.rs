@@ -5,7 +5,7 @@ use kontiki_proto::api::PatchType;
 use serde_json::{Value, json};
 
 use super::configuration::LAST_APPLIED;
-use crate::changes::three_way::Patch;
+use crate::{changes::three_way::Patch, object::items};
 
 /// The patch of `managedFields`, if the manager that wrote the last applied configuration owns other fields too.
 pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
@@ -26,4 +26,49 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     entries[client_side]["fieldsV1"] = annotation.encode();
     let body = json!({"metadata": {"resourceVersion": meta::resource_version(object), "managedFields": entries}});
     Some(Patch { type_: PatchType::MergePatch, body })
+}
+
+/// What the apply after [`patch`] makes of the object: it removes the fields that only the client-side manager owns.
+pub fn without_dropped_fields(object: &Value) -> Value {
+    let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
+    let (mut dropped, mut kept) = (FieldSet::default(), annotation.clone());
+    for entry in items(&object["metadata"]["managedFields"]) {
+        let fields = FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default();
+        if entry["operation"] == "Update" && fields.intersects(&annotation) {
+            dropped = dropped.union(&fields);
+        } else {
+            kept = kept.union(&fields);
+        }
+    }
+    let mut object = object.clone();
+    prune(&mut object, &dropped.encode(), &kept.encode());
+    object
+}
+
+/// Both sets are in the FieldsV1 format. Returns whether `value` itself stays.
+fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
+    let Some(steps) = dropped.as_object() else { return true };
+    if kept.is_null() && (steps.is_empty() || steps.contains_key(".")) {
+        return false;
+    }
+    match value {
+        Value::Object(members) => members.retain(|name, member| {
+            let step = format!("f:{name}");
+            prune(member, &dropped[&step], &kept[&step])
+        }),
+        Value::Array(list) => list.retain_mut(|item| {
+            steps.iter().find(|(step, _)| selects(step, item)).is_none_or(|(step, dropped)| prune(item, dropped, &kept[step]))
+        }),
+        _ => {}
+    }
+    true
+}
+
+/// Whether a step, `k:{...}` or `v:...`, refers to this item of a list.
+fn selects(step: &str, item: &Value) -> bool {
+    match step.split_once(':').map(|(kind, json)| (kind, serde_json::from_str::<Value>(json))) {
+        Some(("k", Ok(Value::Object(keys)))) => keys.iter().all(|(key, value)| item[key] == *value),
+        Some(("v", Ok(value))) => *item == value,
+        _ => false,
+    }
 }

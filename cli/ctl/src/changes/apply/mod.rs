@@ -84,7 +84,9 @@ impl Applied {
                 reporter.report(&done.after, done.operation);
                 self.has_changed |= done.is_changed();
                 if readiness::is_workload(&done.after.resource) {
-                    self.workloads.push(done.after);
+                    let mut workload = done.after;
+                    readiness::keep_replaced_containers(&mut workload.value, done.before.as_ref().map(|before| &before.value));
+                    self.workloads.push(workload);
                 }
             }
             Entry::Failed { error, .. } => self.errors.push(error),
@@ -102,18 +104,21 @@ impl Arguments {
             dry_run,
             validation: self.input.validate,
             annotates: true,
+            is_conditional: self.atomic,
             needs_states: waits || reporter.prints_objects(),
         };
         let mut writer = Writer::new(session, &self.method, options)?;
         let manifests = self.input.read()?;
         ensure!(!manifests.is_empty(), "no objects passed to apply");
         session.discovery().await?;
+        let mut journal = None;
         if self.atomic {
             check_all(session, &manifests).await?;
+            journal = Some(Journal::begin(session, &manifests, writer.manager()).await);
         }
 
         let mut interrupts = if self.atomic { Interrupts::catch()? } else { Interrupts::default() };
-        let (mut applied, mut journal, mut entries) = (Applied::default(), Journal::default(), InOrder::default());
+        let (mut applied, mut entries) = (Applied::default(), InOrder::default());
         for stage in stages::plan(&manifests, &session.namespace) {
             let batch: Vec<&Manifest> = stage.iter().map(|index| &manifests[*index]).collect();
             let Some(written) = interrupts.defer(Box::pin(writer.apply(&batch))).await else {
@@ -121,7 +126,7 @@ impl Arguments {
                 return Ok(INTERRUPTED.into());
             };
             let has_failed = written.iter().any(|entry| matches!(entry, Entry::Failed { .. }));
-            if self.atomic {
+            if let Some(journal) = &mut journal {
                 written.iter().for_each(|entry| journal.record(entry));
             }
             entries.push(stage.into_iter().zip(written)).into_iter().for_each(|entry| applied.add(entry, &mut reporter));
@@ -141,9 +146,9 @@ impl Arguments {
         }
         let is_interrupted = interrupts.has_occurred();
         errors.extend(is_interrupted.then(|| anyhow!("interrupted")));
-        let must_restore = self.atomic && !errors.is_empty();
+        let journal = journal.filter(|_| !errors.is_empty());
         let code = reporter.finish(errors);
-        if must_restore {
+        if let Some(journal) = journal {
             journal.restore(session, &mut interrupts).await;
         }
         Ok(if is_interrupted { INTERRUPTED.into() } else { code })

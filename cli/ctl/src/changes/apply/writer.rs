@@ -10,6 +10,7 @@ use kontiki_proto::api::{self, Outcome};
 use serde_json::Value;
 
 use super::{
+    atomic::ownership,
     configuration::{self, LAST_APPLIED},
     migration,
 };
@@ -33,6 +34,8 @@ const SERVER_SIDE_MANAGER: &str = "kubectl";
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
 /// Server-side apply silently drops an annotation that exceeds the limit of 256 KiB, and Create reports it.
 const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
+/// How often a conditional write is repeated because another one came first.
+const RETRIES_MAX: u32 = 20;
 
 /// The flags that select how manifests are merged into objects.
 #[derive(clap::Args, Debug)]
@@ -59,6 +62,8 @@ pub struct Options {
     pub annotates: bool,
     /// Whether the caller reads [`Done::before`], and more of [`Done::after`] than the name.
     pub needs_states: bool,
+    /// Whether [`Done::before`] must be exactly the version that the write replaced.
+    pub is_conditional: bool,
 }
 
 /// The result of applying one manifest.
@@ -124,6 +129,31 @@ impl<'a> Writer<'a> {
 
     /// Applies manifests that do not depend on each other, and returns one entry for each, in order.
     pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
+        let mut entries = self.apply_once(manifests).await;
+        for (entry, manifest) in entries.iter_mut().zip(manifests) {
+            let (may_retry, mut attempts) =
+                (self.options.is_conditional && meta::resource_version(&manifest.value).is_empty(), 0);
+            while may_retry && attempts < RETRIES_MAX && matches!(entry, Entry::Failed { error, .. } if is_outdated(error)) {
+                requests::back_off(&mut attempts).await;
+                *entry = self.apply_once(&[manifest]).await.remove(0);
+            }
+        }
+        entries
+    }
+
+    /// The field manager of changes to existing objects.
+    pub fn manager(&self) -> String {
+        self.write_options(if self.method.server_side { SERVER_SIDE_MANAGER } else { CLIENT_SIDE_MANAGER }).field_manager
+    }
+
+    /// Makes a manifest or a patch apply only to `live`, if writes are conditional.
+    fn add_precondition(&self, body: &mut Value, live: Option<&Object>) {
+        if let Some(live) = live.filter(|_| self.options.is_conditional && meta::resource_version(body).is_empty()) {
+            body["metadata"]["resourceVersion"] = live.resource_version().into();
+        }
+    }
+
+    async fn apply_once(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let tasks = self.prepare(manifests).await;
         let streamed: Vec<&Object> = tasks.iter().flatten().filter(|task| task.is_streamed).map(|task| &task.object).collect();
         let (options, force) = (self.write_options(SERVER_SIDE_MANAGER), self.method.force_conflicts);
@@ -173,6 +203,7 @@ impl<'a> Writer<'a> {
 
     fn task<'m>(&self, source: &'m Source, mut object: Object, live: Option<Object>) -> Task<'m> {
         if self.method.server_side {
+            self.add_precondition(&mut object.value, live.as_ref());
             return Task { source, object, live, is_streamed: true };
         }
         if self.options.annotates || live.is_some() {
@@ -240,13 +271,14 @@ impl<'a> Writer<'a> {
         if meta::is_deleting(&live.value) {
             output::note(format_args!("Warning: Detected changes to resource {name} which is currently being deleted."));
         }
-        let patch = configuration::patch(&object.value, &live.value)?;
+        let mut patch = configuration::patch(&object.value, &live.value)?;
         if patch.is_empty() {
             return Ok(("unchanged", Outcome::Unchanged, self.options.needs_states.then(|| live.clone())));
         }
         if self.options.dry_run == DryRun::Client {
             return Ok(("configured", Outcome::Updated, Some(patch_locally(live, &patch)?)));
         }
+        self.add_precondition(&mut patch.body, Some(live));
         let response = requests::patch(self.session, object, "", &patch, self.write_options(CLIENT_SIDE_MANAGER)).await?;
         self.written("configured", object, &response)
     }
@@ -256,13 +288,11 @@ impl<'a> Writer<'a> {
         let response = response?;
         let (mut after, mut outcome) = (requests::decode(object, &response)?, response.outcome());
         let options = self.write_options(SERVER_SIDE_MANAGER);
-        if let Some(patch) = migration::patch(&after.value, &options.field_manager).filter(|_| !options.dry_run) {
-            let migrate = async {
-                requests::patch(self.session, object, "", &patch, options.clone()).await?;
-                let response = requests::apply_many(self.session, &[object], &options, self.method.force_conflicts).await.pop();
-                requests::decode(object, &response.context("the server sent no response")??)
-            };
-            match migrate.await {
+        if migration::patch(&after.value, &options.field_manager).is_some() {
+            if options.dry_run {
+                return Ok(("serverside-applied", Outcome::Updated, Some(self.preview_migration(&after, options).await?)));
+            }
+            match Box::pin(self.migrate(object, &after, &options)).await {
                 Ok(migrated) => (after, outcome) = (migrated, Outcome::Updated),
                 Err(error) => output::note(format_args!(
                     "Warning: {} keeps the fields of an earlier client-side apply until the next apply: {error:#}",
@@ -272,10 +302,52 @@ impl<'a> Writer<'a> {
         }
         Ok(("serverside-applied", outcome, Some(after)))
     }
+
+    /// Retries after conflicts with controllers, which react to the first apply by writing the object's status.
+    async fn migrate(&self, object: &Object, applied: &Object, options: &api::WriteOptions) -> Result<Object> {
+        let (mut live, mut attempts) = (applied.clone(), 0);
+        loop {
+            match self.migrate_once(object.clone(), &mut live, options).await {
+                Err(error) if is_outdated(&error) && attempts < RETRIES_MAX => requests::back_off(&mut attempts).await,
+                result => return result,
+            }
+            let current = requests::read(self.session, object).await?.context("it was deleted")?;
+            ensure!(!ownership::is_changed_by_client(&live.value, &current.value), "another client has changed it");
+            live = current;
+        }
+    }
+
+    async fn migrate_once(&self, mut object: Object, live: &mut Object, options: &api::WriteOptions) -> Result<Object> {
+        if let Some(patch) = migration::patch(&live.value, &options.field_manager) {
+            *live = requests::decode(&object, &requests::patch(self.session, &object, "", &patch, options.clone()).await?)?;
+        }
+        meta::remove(&mut object.value, "resourceVersion");
+        self.add_precondition(&mut object.value, Some(live));
+        let response = requests::apply_many(self.session, &[&object], options, self.method.force_conflicts).await.pop();
+        requests::decode(&object, &response.context("the server sent no response")??)
+    }
+
+    /// The second apply depends on a stored first one, so a dry run removes the fields itself and has the server default the rest.
+    async fn preview_migration(&self, applied: &Object, options: api::WriteOptions) -> Result<Object> {
+        let mut live = requests::read(self.session, applied).await?.context("it was deleted")?;
+        let mut migrated = migration::without_dropped_fields(&applied.value);
+        for field in ["managedFields", "resourceVersion", "generation"] {
+            meta::remove(&mut live.value, field);
+            meta::remove(&mut migrated, field);
+        }
+        let patch = three_way::patch(&live.value, &migrated, &live.value);
+        requests::decode(applied, &requests::patch(self.session, applied, "", &patch, options).await?)
+    }
 }
 
 /// The operation, the outcome, and the stored object if it was decoded.
 type Written = (&'static str, Outcome, Option<Object>);
+
+/// Whether a resource version was outdated. A conflict between field managers has causes.
+fn is_outdated(error: &Error) -> bool {
+    error::status(error)
+        .is_some_and(|status| status.code == 409 && status.details.as_ref().is_none_or(|details| details.causes.is_empty()))
+}
 
 fn named(object: Object, source: &Source) -> Result<Object> {
     match (object.name(), meta::text(&object.value, "generateName")) {
@@ -285,7 +357,8 @@ fn named(object: Object, source: &Source) -> Result<Object> {
     }
 }
 
-fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
+/// Applies a patch without the server, and therefore without defaults.
+pub fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
     let body = patch.body.to_string().into_bytes();
     let patched = match three_way::type_of(&live.value) {
         Some(type_) => patches::apply(patches::PatchType::Strategic, &live.value, &body, type_, FieldValidation::Ignore)

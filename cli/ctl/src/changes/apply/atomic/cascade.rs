@@ -1,0 +1,235 @@
+//! Decides whether a created object may be deleted, given everything that its deletion would take along. Pure.
+
+use std::collections::HashSet;
+
+use kontiki_api::{
+    object::{field, meta, text},
+    selector::LabelSelector,
+};
+use serde_json::{Value, json};
+
+use super::{
+    inventory::{Baseline, CLAIM, Inventory},
+    ownership,
+};
+use crate::{
+    changes::{readiness::count, requests::is_owned_by, three_way},
+    object::{Object, items},
+};
+
+/// The state on which the decisions are based.
+pub struct Cascade<'a> {
+    pub inventory: &'a Inventory,
+    pub baseline: &'a Baseline,
+    /// UIDs of the objects that the undo has restored or deleted, and of their generated dependents.
+    pub undone: &'a HashSet<String>,
+    /// Names of the PersistentVolumes that the apply created.
+    pub new_volumes: &'a HashSet<String>,
+}
+
+/// How to delete an object.
+pub struct Deletion {
+    /// Whether its dependents are orphaned, after which the caller deletes the generated ones.
+    pub orphans: bool,
+    /// The direct and indirect dependents that controllers created for it.
+    pub generated: Vec<Object>,
+    /// A dependent that must stay.
+    pub foreign: Option<String>,
+}
+
+/// The kinds that the built-in controllers delete together with an object of `kind`.
+fn dependent_kinds(kind: &str) -> &'static [&'static str] {
+    match kind {
+        "Deployment" => &["ReplicaSet", "Pod"],
+        "CronJob" => &["Job", "Pod"],
+        "StatefulSet" | "DaemonSet" | "ReplicaSet" | "ReplicationController" | "Job" => &["Pod"],
+        "Service" => &["Endpoints"],
+        "ServiceAccount" => &["Secret"],
+        _ => &[],
+    }
+}
+
+fn controller(object: &Object) -> Option<&Value> {
+    items(&object.value["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
+}
+
+fn is_custom(object: &Value) -> bool {
+    three_way::type_of(object).is_none() && !["CustomResourceDefinition", "APIService"].contains(&text(object, "/kind"))
+}
+
+/// The ordinal of the StatefulSet's pod that a claim is named for.
+pub fn claim_ordinal(set: &Value, claim: &Object) -> Option<i64> {
+    let mut templates = items(&set["spec"]["volumeClaimTemplates"]).iter().filter(|_| claim.resource.kind == CLAIM);
+    templates
+        .find_map(|template| claim.name().strip_prefix(&format!("{}-{}-", meta::name(template), meta::name(set)))?.parse().ok())
+}
+
+/// Whether `object` depends on `owner`, or would as soon as a controller adopts it.
+pub fn is_dependent(object: &Object, owner: &Object) -> bool {
+    let (kind, spec) = (owner.resource.kind.as_str(), &owner.value["spec"]);
+    let is_selected = |selector: &Value| {
+        controller(object).is_none() && LabelSelector::from_value(selector).matches(&object.value["metadata"]["labels"])
+    };
+    let is_adoptable = match (kind, object.resource.kind.as_str()) {
+        ("Deployment", "ReplicaSet")
+        | ("ReplicaSet" | "Job", "Pod")
+        | ("StatefulSet" | "DaemonSet", "Pod" | "ControllerRevision") => is_selected(&spec["selector"]),
+        ("ReplicationController", "Pod") => is_selected(&json!({ "matchLabels": spec["selector"] })),
+        ("StatefulSet", CLAIM) => {
+            spec["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Delete"
+                && claim_ordinal(&owner.value, object).is_some()
+        }
+        ("Service", "Endpoints") => object.name() == owner.name(),
+        ("ServiceAccount", "Secret") => {
+            meta::annotation(&object.value, "kubernetes.io/service-account.name") == Some(owner.name())
+        }
+        _ => false,
+    };
+    is_adoptable && object.namespace() == owner.namespace() || is_owned_by(object, owner)
+}
+
+/// Whether a string anywhere in `value` is `name`.
+pub fn mentions(value: &Value, name: &str) -> bool {
+    match value {
+        Value::Object(members) => members.values().any(|member| mentions(member, name)),
+        Value::Array(list) => list.iter().any(|item| mentions(item, name)),
+        _ => value == name,
+    }
+}
+
+impl Cascade<'_> {
+    /// The error is the reason to keep the object.
+    pub fn plan(&self, object: &Object) -> Result<Deletion, String> {
+        let (inventory, kind) = (self.inventory, object.resource.kind.as_str());
+        let needs_all = is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
+        inventory.require(|other| needs_all || dependent_kinds(kind).contains(&other))?;
+        match kind {
+            "Namespace" | "CustomResourceDefinition" => {
+                self.check_empty(object)?;
+                return Ok(Deletion { orphans: true, generated: Vec::new(), foreign: None });
+            }
+            "Node" => return Err("a machine may be using it".to_owned()),
+            "PersistentVolume" => self.check_volume(&object.value)?,
+            CLAIM => self.check_claim(object, object)?,
+            _ => {}
+        }
+        let (mut generated, mut foreign, mut pending) = (Vec::<Object>::new(), None, vec![object]);
+        while let Some(owner) = pending.pop() {
+            for dependent in
+                inventory.objects.iter().filter(|other| is_dependent(other, owner) && !self.undone.contains(other.uid()))
+            {
+                if !self.is_disposable(dependent, object) {
+                    foreign.get_or_insert_with(|| dependent.reference());
+                } else if generated.iter().all(|known| known.uid() != dependent.uid()) {
+                    generated.push(dependent.clone());
+                    pending.push(dependent);
+                }
+            }
+        }
+        // The dependents of these go whatever the propagation policy is, and an operator's finalizer may do the same.
+        if let Some(dependent) = foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount")) {
+            return Err(format!("deleting it would delete {dependent}"));
+        }
+        // Few users may delete the EndpointSlices that a Service would leave behind.
+        let orphans = foreign.is_some() || !inventory.unlisted.is_empty() && kind != "Service";
+        Ok(Deletion { orphans, generated, foreign })
+    }
+
+    /// Whether a controller created `object` after `root`, and no client has written it.
+    fn is_generated(&self, object: &Object, root: &Object) -> bool {
+        let is_older = meta::text(&object.value, "creationTimestamp") < meta::text(&root.value, "creationTimestamp");
+        let is_automatic = match (ownership::clients(&object.value).count(), controller(object)) {
+            (0, Some(_)) => true,
+            // An object without content has no manager at all.
+            (0, None) => {
+                !ownership::entries(&object.value).is_empty()
+                    || object.reference() == "serviceaccount/default"
+                    || object.resource.is("", "Endpoints")
+            }
+            // The one client is the operator.
+            (1, Some(owner)) => is_custom(owner),
+            _ => false,
+        };
+        is_automatic && !is_older && !self.baseline.may_include(object)
+    }
+
+    /// Whether a dependent may be deleted along with `root`.
+    pub fn is_disposable(&self, object: &Object, root: &Object) -> bool {
+        self.is_generated(object, root) && (object.resource.kind != CLAIM || self.check_claim(object, root).is_ok())
+    }
+
+    fn check_empty(&self, container: &Object) -> Result<(), String> {
+        // A generated object's owner is in the namespace too, and is checked itself.
+        let is_incidental = |object: &Object| {
+            container.resource.kind == "Namespace" && object.resource.kind != CLAIM && self.is_generated(object, container)
+        };
+        let mut remaining = self.inventory.objects.iter().filter(|object| !self.undone.contains(object.uid()));
+        let content = remaining.find(|object| !meta::is_deleting(&object.value) && !is_incidental(object));
+        content.map_or(Ok(()), |object| Err(format!("it holds {}", object.reference())))
+    }
+
+    /// A PersistentVolume describes storage that existed before it.
+    fn check_volume(&self, volume: &Value) -> Result<(), String> {
+        let claim = text(volume, "/spec/claimRef/uid");
+        if !is_retained(volume) {
+            Err("its reclaim policy would delete the storage behind it".to_owned())
+        } else if !claim.is_empty() && !self.undone.contains(claim) {
+            Err(format!("claim {} is bound to it", text(volume, "/spec/claimRef/name")))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A claim may go if only the apply's own pods have used it, and its volume is new and goes too.
+    fn check_claim(&self, claim: &Object, root: &Object) -> Result<(), String> {
+        self.inventory.require(|kind| kind == "Pod")?;
+        let mounts = |pod: &&Object| {
+            items(&pod.value["spec"]["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
+        };
+        if let Some(pod) = self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root)) {
+            return Err(format!("{} uses it", pod.reference()));
+        }
+        let (bound, provisioned) = (text(&claim.value, "/spec/volumeName"), format!("pvc-{}", claim.uid()));
+        let Some(volumes) = &self.inventory.volumes else {
+            return if bound == provisioned { Ok(()) } else { Err("cannot list the volumes that it may be bound to".to_owned()) };
+        };
+        // The binder reserves a volume before it updates the claim, so no precondition on the claim excludes a new binding.
+        let is_at_stake = |volume: &&Object| {
+            let (reserved, class) = (&volume.value["spec"]["claimRef"], "/spec/storageClassName");
+            let is_reserved = reserved["name"] == claim.name()
+                && reserved["namespace"] == claim.namespace()
+                && [claim.uid(), ""].contains(&text(reserved, "/uid"));
+            let is_available = reserved.is_null() && text(&volume.value, class) == text(&claim.value, class);
+            volume.name() == bound || bound.is_empty() && (is_reserved || is_available)
+        };
+        let goes_too = |volume: &Object| {
+            if is_retained(&volume.value) { self.new_volumes.contains(volume.name()) } else { volume.name() == provisioned }
+        };
+        let volume = volumes.iter().filter(is_at_stake).find(|volume| !goes_too(volume));
+        volume.map_or(Ok(()), |volume| Err(format!("deleting it would release {}", volume.reference())))
+    }
+
+    /// Whether the pod is new and descends from `root` or from an object that was undone.
+    fn is_own_pod(&self, pod: &Object, root: &Object) -> bool {
+        let owner_of =
+            |uid: &&str| controller(self.inventory.objects.iter().find(|object| object.uid() == *uid)?)?["uid"].as_str();
+        // Owner references may form a cycle.
+        let mut chain = std::iter::successors(Some(pod.uid()), owner_of).take(8);
+        !self.baseline.may_include(pod)
+            && (is_dependent(pod, root) || chain.any(|uid| uid == root.uid() || self.undone.contains(uid)))
+    }
+
+    /// Fails if giving a StatefulSet the spec of `target` could scale away a claim that must stay.
+    pub fn check_scale(&self, set: &Object, target: &Value) -> Result<(), String> {
+        self.inventory.require(|kind| kind == CLAIM).map_err(|_| "its claims cannot be listed")?;
+        let start = count(target, "spec.ordinals.start");
+        let remaining = start..start + count(target, "spec.replicas");
+        let is_removed = |claim: &&Object| claim_ordinal(target, claim).is_some_and(|ordinal| !remaining.contains(&ordinal));
+        let claim = self.inventory.objects.iter().filter(is_removed).find(|claim| !self.is_disposable(claim, set));
+        claim.map_or(Ok(()), |claim| Err(format!("that would delete {}", claim.reference())))
+    }
+}
+
+fn is_retained(volume: &Value) -> bool {
+    field(volume, "spec.persistentVolumeReclaimPolicy") == "Retain"
+}

@@ -1,0 +1,130 @@
+//! Lists the objects that a deletion could affect.
+
+use std::collections::{BTreeSet, HashSet};
+
+use anyhow::Result;
+use futures::{StreamExt, stream};
+use kontiki_api::{
+    object::meta,
+    resources::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS},
+};
+
+use crate::{
+    changes::three_way,
+    discovery::{Discovery, ResourceType},
+    error,
+    manifest::Manifest,
+    object::Object,
+    session::{CONCURRENT_READS, Session},
+    targets::Target,
+};
+
+pub const CLAIM: &str = "PersistentVolumeClaim";
+
+/// The objects that a workload could adopt, as of before the apply. Creation timestamps are too coarse to identify them later.
+#[derive(Default)]
+pub struct Baseline {
+    uids: HashSet<String>,
+    /// The namespaces and kinds that could not be listed.
+    unknown: HashSet<(String, String)>,
+}
+
+impl Baseline {
+    pub async fn read(session: &Session, manifests: &[Manifest]) -> Self {
+        let workloads = manifests.iter().filter(|manifest| manifest.value["spec"]["template"].is_object());
+        let namespaces = workloads.map(|manifest| meta::namespace(&manifest.value));
+        let namespaces: BTreeSet<&str> = namespaces.map(|name| if name.is_empty() { &session.namespace } else { name }).collect();
+        let mut baseline = Self::default();
+        for namespace in namespaces {
+            for key in [PODS, REPLICA_SETS, CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS] {
+                match session.list(&Target::all(&ResourceType::builtin(&key), namespace)).await {
+                    Ok(list) => baseline.uids.extend(list.items.iter().map(|object| object.uid().to_owned())),
+                    Err(_) => drop(baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned()))),
+                }
+            }
+        }
+        baseline
+    }
+
+    pub fn may_include(&self, object: &Object) -> bool {
+        self.uids.contains(object.uid()) || self.unknown.contains(&(object.namespace().to_owned(), object.resource.kind.clone()))
+    }
+}
+
+/// Where the dependents of an object are.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub enum Scope {
+    /// Empty for the whole cluster.
+    Namespace(String),
+    /// The objects of the CRD with this name.
+    Instances(String),
+    /// Anywhere, for a built-in kind that rarely has any. They are not listed.
+    Unlisted,
+}
+
+impl Scope {
+    pub fn of(object: &Object) -> Self {
+        match object.resource.kind.as_str() {
+            _ if object.resource.namespaced => Self::Namespace(object.namespace().to_owned()),
+            "Namespace" => Self::Namespace(object.name().to_owned()),
+            "CustomResourceDefinition" => Self::Instances(object.name().to_owned()),
+            _ if three_way::type_of(&object.value).is_none() => Self::Namespace(String::new()),
+            _ => Self::Unlisted,
+        }
+    }
+}
+
+/// The objects of a [`Scope`].
+#[derive(Default)]
+pub struct Inventory {
+    pub objects: Vec<Object>,
+    /// The kinds that could not be listed.
+    pub unlisted: Vec<String>,
+    /// The PersistentVolumes, if the scope has claims and the user may list them.
+    pub volumes: Option<Vec<Object>>,
+}
+
+impl Inventory {
+    /// Fails if the API server is unavailable.
+    pub async fn read(session: &Session, scope: &Scope) -> Result<Self> {
+        let discovery = Discovery::fetch(&session.client).await?;
+        let stored = discovery.preferred().filter(|resource| resource.supports("list") && resource.supports("delete"));
+        let targets: Vec<Target> = match scope {
+            Scope::Unlisted => return Ok(Self { unlisted: vec!["dependent".to_owned()], ..Self::default() }),
+            Scope::Instances(name) => stored
+                .filter(|resource| resource.qualified_resource() == *name)
+                .map(|resource| Target::all(resource, ""))
+                .collect(),
+            Scope::Namespace(name) => {
+                let is_event = |resource: &ResourceType| resource.is("", "Event") || resource.is("events.k8s.io", "Event");
+                let inside = stored.filter(|resource| (resource.namespaced || name.is_empty()) && !is_event(resource));
+                inside.map(|resource| Target::all(resource, name)).collect()
+            }
+        };
+        let mut inventory = Self::default();
+        let lists: Vec<_> = stream::iter(&targets).map(|target| session.list(target)).buffered(CONCURRENT_READS).collect().await;
+        for (target, list) in targets.iter().zip(lists) {
+            match list {
+                Ok(list) => inventory.objects.extend(list.items),
+                Err(error) if error::is_not_found(&error) => {}
+                Err(error) if error::status(&error).is_none() => return Err(error),
+                Err(_) => inventory.unlisted.push(target.resource.kind.clone()),
+            }
+        }
+        if inventory.of_kind(CLAIM).next().is_some() {
+            let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "");
+            inventory.volumes = session.list(&all).await.ok().map(|list| list.items);
+        }
+        Ok(inventory)
+    }
+
+    pub fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Object> {
+        self.objects.iter().filter(move |object| object.resource.kind == kind)
+    }
+
+    /// Fails, with the reason to keep an object, unless these kinds were listed.
+    pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), String> {
+        let missing = self.unlisted.iter().find(|kind| is_needed(kind));
+        missing.map_or(Ok(()), |kind| Err(format!("cannot list the {kind} objects that its deletion may affect")))
+    }
+}

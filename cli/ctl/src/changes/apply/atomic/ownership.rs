@@ -1,0 +1,91 @@
+//! Uses `managedFields` to distinguish other clients' writes from those of Kubernetes' controllers, and restores them. Pure.
+
+use kontiki_api::{managed::FieldSet, object::meta};
+use serde_json::Value;
+
+use crate::object::{items, text};
+
+/// The managers of the built-in components.
+const SYSTEM: [&str; 4] = ["kube-controller-manager", "kube-scheduler", "kubelet", "kube-apiserver"];
+
+pub fn entries(object: &Value) -> &[Value] {
+    items(&object["metadata"]["managedFields"])
+}
+
+fn fields(entry: &Value) -> FieldSet {
+    FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default()
+}
+
+fn is_same_manager(one: &Value, other: &Value) -> bool {
+    ["manager", "operation", "subresource"].iter().all(|key| one[key] == other[key])
+        && (one["operation"] == "Apply" || one["apiVersion"] == other["apiVersion"])
+}
+
+/// The fields that the manager of `entry` owns in a version of the object.
+fn owned(object: &Value, entry: &Value) -> FieldSet {
+    entries(object).iter().find(|other| is_same_manager(entry, other)).map(fields).unwrap_or_default()
+}
+
+fn is_system(entry: &Value) -> bool {
+    SYSTEM.contains(&text(&entry["manager"]))
+}
+
+/// The entries of the users and operators that have written more than the status.
+pub fn clients(object: &Value) -> impl Iterator<Item = &Value> {
+    entries(object).iter().filter(|entry| !is_system(entry) && entry["subresource"] != "status")
+}
+
+/// The object without the fields that the server maintains.
+pub fn content(object: &Value) -> Value {
+    let mut content = object.clone();
+    for field in ["resourceVersion", "generation", "managedFields"] {
+        meta::remove(&mut content, field);
+    }
+    content.as_object_mut().and_then(|members| members.remove("status"));
+    content
+}
+
+/// Whether `whole` has every value of `part`.
+pub fn contains(whole: &Value, part: &Value) -> bool {
+    match part {
+        Value::Null => true,
+        Value::Object(members) => members.iter().all(|(key, member)| contains(&whole[key], member)),
+        Value::Array(list) => {
+            list.len() == items(whole).len() && items(whole).iter().zip(list).all(|(whole, part)| contains(whole, part))
+        }
+        _ => whole == part,
+    }
+}
+
+/// Whether a client has changed the object since it was `earlier`. Controllers add fields and finalizers, and scale.
+pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
+    let (mut expected, finalizers) = (content(earlier), FieldSet::of(&[&["metadata", "finalizers"]]));
+    meta::remove(&mut expected, "finalizers");
+    if entries(live).iter().any(|entry| is_system(entry) && entry["subresource"] == "scale") {
+        expected["spec"]["replicas"] = Value::Null;
+    }
+    let has_gained = |entry: &Value| !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty();
+    !contains(live, &expected) || clients(live).any(has_gained)
+}
+
+/// Whether another manager has since applied the same value to a field of `manager`, which leaves no trace in the content.
+pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
+    let own = || clients(live).filter(|entry| entry["manager"] == manager);
+    clients(live).filter(|entry| entry["manager"] != manager).any(|entry| {
+        let gained = fields(entry).difference(&owned(earlier, entry));
+        own().any(|own| fields(own).intersects(&gained))
+    })
+}
+
+/// The entries of `base`, with the changes of ownership between `from` and `to`.
+pub fn rebase(base: &Value, from: &Value, to: &Value) -> Vec<Value> {
+    let added = entries(to).iter().filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
+    let rebase = |entry: &Value| {
+        let (from, to) = (owned(from, entry), owned(to, entry));
+        let fields = owned(base, entry).difference(&from.clone().difference(&to)).union(&to.difference(&from));
+        let mut entry = entry.clone();
+        entry["fieldsV1"] = Some(fields).filter(|fields| !fields.is_empty())?.encode();
+        Some(entry)
+    };
+    entries(base).iter().chain(added).filter_map(rebase).collect()
+}

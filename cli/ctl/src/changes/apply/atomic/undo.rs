@@ -1,0 +1,391 @@
+//! Carries out the undo of a journal. Every write has a precondition, and is planned again if that fails.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    time::Duration,
+};
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use kontiki_api::{
+    object::{meta, text},
+    resources::{PERSISTENT_VOLUME_CLAIMS, PODS},
+};
+use kontiki_client::grpc;
+use kontiki_proto::api::{self, PatchType};
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Before, Journal, Write,
+    cascade::{self, Cascade},
+    inventory::{CLAIM, Inventory, Scope},
+    ownership, revert,
+};
+use crate::{
+    changes::{
+        apply::{configuration, progress::display_name, writer::patch_locally},
+        readiness, requests,
+        three_way::{self, Patch},
+    },
+    discovery::ResourceType,
+    dry_run::DryRun,
+    error,
+    object::Object,
+    output,
+    session::Session,
+    targets::Target,
+};
+
+/// How long the undo waits for a controller, for deleted objects to go, or for an unavailable API server.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CONFIGURATION_KINDS: [&str; 3] = ["ConfigMap", "Secret", "ServiceAccount"];
+
+pub struct Undo<'a> {
+    session: &'a Session,
+    journal: &'a Journal,
+    inventories: HashMap<Scope, Inventory>,
+    /// See [`Cascade`].
+    undone: HashSet<String>,
+    new_volumes: HashSet<String>,
+    terminating: Vec<Object>,
+    /// Why each write is not undone, by its index in the journal.
+    remaining: BTreeMap<usize, String>,
+    /// Describes the objects that controllers created for the apply and that stay.
+    leftovers: BTreeSet<String>,
+    last_response: Instant,
+}
+
+/// Changed objects are restored first, in the order of the apply. Created ones follow in reverse, users before what they use.
+fn phase(write: &Write) -> usize {
+    match (&write.before, write.after.resource.kind.as_str()) {
+        (Before::Present(_) | Before::Unknown, _) => 0,
+        (_, kind) if CONFIGURATION_KINDS.contains(&kind) || kind == CLAIM => 2,
+        (_, "PersistentVolume" | "CustomResourceDefinition") => 3,
+        (_, "Namespace") => 4,
+        _ => 1,
+    }
+}
+
+/// Whether a request may succeed when it is planned and sent again.
+fn is_transient(error: &Error) -> bool {
+    match error::status(error) {
+        Some(status) => matches!(status.code, 409 | 429 | 500..),
+        None => error.chain().any(<dyn std::error::Error>::is::<grpc::Error>),
+    }
+}
+
+impl<'a> Undo<'a> {
+    pub fn new(session: &'a Session, journal: &'a Journal) -> Self {
+        let is_new_volume =
+            |write: &&Write| matches!(write.before, Before::Absent) && write.after.resource.is("", "PersistentVolume");
+        Self {
+            session,
+            journal,
+            inventories: HashMap::new(),
+            undone: HashSet::new(),
+            new_volumes: journal.writes.iter().filter(is_new_volume).map(|write| write.after.name().to_owned()).collect(),
+            terminating: Vec::new(),
+            remaining: (0..journal.writes.len()).map(|index| (index, "interrupted".to_owned())).collect(),
+            leftovers: BTreeSet::new(),
+            last_response: Instant::now(),
+        }
+    }
+
+    pub async fn run(&mut self) {
+        let writes = &self.journal.writes;
+        let mut order: Vec<usize> = (0..writes.len()).collect();
+        order.sort_by_key(|index| {
+            (phase(&writes[*index]), if phase(&writes[*index]) == 0 { *index } else { writes.len() - index })
+        });
+        // A new quota or webhook may reject a restore until it is deleted, so what remains gets a second attempt.
+        for is_last in [false, true] {
+            order.retain(|index| self.remaining.contains_key(index));
+            for indexes in order.chunk_by(|one, other| phase(&writes[*one]) == phase(&writes[*other])) {
+                self.inventories.clear();
+                for index in indexes {
+                    self.undo(*index, is_last).await;
+                }
+            }
+        }
+        let wait = async {
+            for object in &self.terminating {
+                drop(wait_until_gone(self.session, object).await);
+            }
+        };
+        if timeout(TIMEOUT, wait).await.is_err() {
+            output::note("Some of the deleted objects are still terminating.");
+        }
+        drop(timeout(TIMEOUT, self.find_retained_claims()).await);
+    }
+
+    /// Lists what was not undone.
+    pub fn finish(&self) {
+        for (index, reason) in &self.remaining {
+            output::note(format_args!("  {} not undone: {reason}", self.name(&self.journal.writes[*index].after)));
+        }
+        self.leftovers.iter().for_each(|line| output::note(format_args!("  {line}")));
+        let total = self.journal.writes.len() + self.leftovers.len();
+        match self.remaining.len() + self.leftovers.len() {
+            0 => output::note("All changes were undone."),
+            remaining => output::note(format_args!("error: {remaining} of {total} changes were not undone")),
+        }
+    }
+
+    fn name(&self, object: &Object) -> String {
+        display_name(object, &self.session.namespace)
+    }
+
+    async fn undo(&mut self, index: usize, is_last: bool) {
+        let write = &self.journal.writes[index];
+        let mut attempts = 0;
+        let result = loop {
+            let error = match Box::pin(self.attempt(write)).await {
+                Err(error) if is_transient(&error) => error,
+                result => {
+                    self.last_response = Instant::now();
+                    break result;
+                }
+            };
+            // A webhook that the apply has registered fails with 500 until a later step deletes it.
+            let is_webhook = !is_last && error::status(&error).is_some_and(|status| status.code == 500);
+            if is_webhook || self.last_response.elapsed() > TIMEOUT {
+                break Err(error);
+            }
+            self.inventories.clear();
+            requests::back_off(&mut attempts).await;
+        };
+        match result {
+            Ok(operation) => {
+                output::note(format_args!("  {} {operation}", self.name(&write.after)));
+                self.remaining.remove(&index);
+            }
+            Err(error) => drop(self.remaining.insert(index, format!("{error:#}"))),
+        }
+    }
+
+    async fn attempt(&mut self, write: &Write) -> Result<String> {
+        match (&write.before, requests::read(self.session, &write.after).await?) {
+            (Before::Absent, None) => Ok(if write.is_certain { "deleted" } else { "unchanged" }.to_owned()),
+            (Before::Absent, Some(live)) => self.delete(write, live).await,
+            (Before::Present(before), Some(live)) => self.revert(before, write, &live).await,
+            (Before::Present(_), None) => bail!("another client has deleted it"),
+            (Before::Unknown, _) => bail!("another client wrote it during the apply"),
+        }
+    }
+
+    async fn cascade(&mut self, object: &Object) -> Result<Cascade<'_>> {
+        let scope = Scope::of(object);
+        if !self.inventories.contains_key(&scope) {
+            self.inventories.insert(scope.clone(), Inventory::read(self.session, &scope).await?);
+        }
+        let (inventory, baseline) = (&self.inventories[&scope], &self.journal.baseline);
+        Ok(Cascade { inventory, baseline, undone: &self.undone, new_volumes: &self.new_volumes })
+    }
+
+    async fn revert(&mut self, before: &Value, write: &Write, live: &Object) -> Result<String> {
+        let mut after = write.after.clone();
+        if !write.is_certain {
+            // Whether or not the write took effect, only fields that have its values are restored.
+            after = patch_locally(&Object::new(&live.resource, before.clone()), &configuration::patch(&after.value, before)?)?;
+            meta::copy(&mut after.value, &live.value, "managedFields");
+        }
+        let mut reverted = revert::revert(before, &after.value, &live.value, &self.journal.manager).map_err(Error::msg)?;
+        if revert::deletes_scaled_claims(&reverted.object)
+            && let Err(reason) = self.cascade(live).await?.check_scale(live, &reverted.object)
+        {
+            for field in ["replicas", "ordinals", "persistentVolumeClaimRetentionPolicy"] {
+                reverted.keep(&live.value, "spec", field, &reason);
+            }
+        }
+        let current = ownership::content(&live.value);
+        let mut restored = live.clone();
+        if reverted.object != current {
+            restored = self.patch(live, three_way::patch(&current, &reverted.object, &current)).await?;
+        }
+        if reverted.object != current || reverted.kept.is_empty() && write.is_certain {
+            self.restore_ownership(ownership::rebase(before, &after.value, &live.value), &restored).await?;
+        }
+        if live.resource.is("apps", "StatefulSet") && reverted.object["spec"]["template"] == before["spec"]["template"] {
+            let replaced = timeout(TIMEOUT, replace_broken_pods(self.session, before, &after)).await;
+            if let Err(error) = replaced.context("timed out").flatten() {
+                reverted.kept.push(format!("any pod of the failed revision ({error:#})"));
+            }
+        }
+        ensure!(reverted.kept.is_empty(), "restored except for {}", reverted.kept.join("; "));
+        self.undone.insert(live.uid().to_owned());
+        Ok(if ownership::content(before) == ownership::content(&after.value) { "unchanged" } else { "restored" }.to_owned())
+    }
+
+    async fn patch(&self, live: &Object, mut patch: Patch) -> Result<Object> {
+        patch.body["metadata"]["resourceVersion"] = live.resource_version().into();
+        requests::decode(
+            live,
+            &requests::patch(self.session, live, "", &patch, DryRun::None.options(&self.journal.manager)).await?,
+        )
+    }
+
+    /// The restoring patch has taken the fields from their managers, whose next server-side apply would conflict with it.
+    async fn restore_ownership(&self, entries: Vec<Value>, restored: &Object) -> Result<()> {
+        let (base, mut live, mut attempts) = (json!({"metadata": {"managedFields": entries}}), restored.clone(), 0);
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let mut entries = ownership::rebase(&base, &restored.value, &live.value);
+            if entries == ownership::entries(&live.value) {
+                return Ok(());
+            }
+            // One empty entry clears the list, and an empty list changes nothing.
+            entries.resize(entries.len().max(1), json!({}));
+            let patch = Patch {
+                type_: PatchType::MergePatch,
+                body: json!({"metadata": {"uid": restored.uid(), "managedFields": entries}}),
+            };
+            match self.patch(&live, patch).await {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => requests::back_off(&mut attempts).await,
+                result => return result.map(drop).context("restored except for the ownership of its fields"),
+            }
+            live = requests::read(self.session, restored).await.ok().flatten().unwrap_or(live);
+        }
+    }
+
+    async fn delete(&mut self, write: &Write, live: Object) -> Result<String> {
+        if write.is_certain {
+            ensure!(live.uid() == write.after.uid(), "another client has replaced it");
+            ensure!(!ownership::is_changed_by_client(&write.after.value, &live.value), "another client has changed it since");
+        } else {
+            let is_own = ownership::contains(&live.value, &write.after.value) && ownership::clients(&live.value).count() <= 1;
+            ensure!(is_own, "the response to its creation was lost, and it may be another client's");
+        }
+        if phase(write) == 2 {
+            self.check_unused(&live).await?;
+        }
+        let deletion = self.cascade(&live).await?.plan(&live).map_err(Error::msg)?;
+        // Orphaned pods that cannot be deleted would run without their controller.
+        for dependent in deletion.generated.iter().filter(|one| deletion.orphans && readiness::is_workload(&one.resource)) {
+            self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() }).await?;
+        }
+        let mut pending = self.remove(&live, live.resource_version()).await?;
+        while let Some(dependent) = pending.pop() {
+            match self.remove(&dependent, "").await {
+                Ok(further) => pending.extend(further),
+                Err(error) => drop(self.leftovers.insert(format!("{} stays: {error:#}", self.name(&dependent)))),
+            }
+        }
+        Ok(deletion
+            .foreign
+            .map_or_else(|| "deleted".to_owned(), |dependent| format!("deleted; what it had adopted stays, such as {dependent}")))
+    }
+
+    /// Fails if a workload that was not undone still refers to the object.
+    async fn check_unused(&self, object: &Object) -> Result<()> {
+        let remaining = self.remaining.keys().map(|index| &self.journal.writes[*index].after);
+        for workload in remaining.filter(|other| other.namespace() == object.namespace()) {
+            if cascade::mentions(&workload.value["spec"], object.name())
+                && let Some(live) = requests::read(self.session, workload).await?
+            {
+                ensure!(!cascade::mentions(&live.value["spec"], object.name()), "{} refers to it", workload.reference());
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes one object, and returns the orphans that are to be deleted next.
+    async fn remove(&mut self, object: &Object, resource_version: &str) -> Result<Vec<Object>> {
+        let deletion = self.cascade(object).await?.plan(object).map_err(Error::msg)?;
+        let propagation_policy = if deletion.orphans { "Orphan" } else { "Background" }.to_owned();
+        let options =
+            api::DeleteOptions { resource_version: resource_version.to_owned(), propagation_policy, ..Default::default() };
+        self.send_delete(object, options).await?;
+        self.undone.insert(object.uid().to_owned());
+        self.terminating.push(object.clone());
+        if !deletion.orphans {
+            self.undone.extend(deletion.generated.iter().map(|dependent| dependent.uid().to_owned()));
+        }
+        if !deletion.orphans || deletion.generated.is_empty() && !object.value["spec"]["template"].is_object() {
+            return Ok(Vec::new());
+        }
+        // Its controller may have created more until it saw the deletion.
+        timeout(TIMEOUT, wait_until_gone(self.session, object))
+            .await
+            .context("it is still terminating, and its dependents stay")??;
+        self.inventories.clear();
+        let was_owned =
+            |other: &Object| deletion.generated.iter().any(|one| one.uid() == other.uid() && requests::is_owned_by(one, object));
+        let cascade = self.cascade(object).await?;
+        let orphans = cascade.inventory.objects.iter().filter(|other| was_owned(other) || cascade::is_dependent(other, object));
+        let mut orphans: Vec<Object> = orphans.filter(|orphan| cascade.is_disposable(orphan, object)).cloned().collect();
+        // The caller takes them from the end, and a claim can only go after its pod.
+        orphans.sort_by_key(|orphan| orphan.resource.kind != CLAIM);
+        Ok(orphans)
+    }
+
+    async fn send_delete(&self, object: &Object, options: api::DeleteOptions) -> Result<()> {
+        match requests::delete(self.session, object, api::DeleteOptions { uid: object.uid().to_owned(), ..options }).await {
+            Err(error) if !error::is_not_found(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reports the claims that a StatefulSet created during the apply and that outlive the undo.
+    async fn find_retained_claims(&mut self) {
+        let sets = self.journal.writes.iter().map(|write| &write.after);
+        for set in sets.filter(|set| set.value["spec"]["volumeClaimTemplates"].is_array()) {
+            let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), set.namespace());
+            let Ok(claims) = self.session.list(&all).await else {
+                self.leftovers.insert(format!("any new claims of {} stay: they cannot be listed", self.name(set)));
+                continue;
+            };
+            for claim in claims.items.iter().filter(|claim| cascade::claim_ordinal(&set.value, claim).is_some()) {
+                if !self.journal.baseline.may_include(claim)
+                    && !self.undone.contains(claim.uid())
+                    && !meta::is_deleting(&claim.value)
+                {
+                    self.leftovers.insert(format!(
+                        "{} is new, and is left to the retention policy of {}",
+                        self.name(claim),
+                        set.reference()
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// Polls, because the user may not be allowed to watch.
+async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
+    let mut attempts = 0;
+    loop {
+        match requests::read(session, object).await {
+            Ok(live) if live.as_ref().is_none_or(|live| live.uid() != object.uid()) => return Ok(()),
+            Err(error) if !is_transient(&error) => return Err(error),
+            _ => requests::back_off(&mut attempts).await,
+        }
+    }
+}
+
+/// The StatefulSet controller does not replace a pod that is not ready, even after its template was reverted.
+///
+/// <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#forced-rollback>
+async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) -> Result<()> {
+    if before["spec"]["template"] == after.value["spec"]["template"] {
+        return Ok(());
+    }
+    let observed = |live: Option<Value>| Ok(Some(live.context("it was deleted")?).filter(readiness::is_observed));
+    let restored = requests::watch_until(session, after, observed).await?;
+    let known = [
+        text(before, "/status/currentRevision"),
+        text(before, "/status/updateRevision"),
+        text(&restored, "/status/updateRevision"),
+    ];
+    for pod in requests::selected(session, after, &ResourceType::builtin(&PODS)).await? {
+        let is_new = meta::label(&pod.value, "controller-revision-hash").is_some_and(|revision| !known.contains(&revision));
+        if is_new && requests::is_owned_by(&pod, after) && readiness::true_condition(&pod.value, "Ready").is_none() {
+            let deleted =
+                requests::delete(session, &pod, api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() }).await;
+            // With parallel pod management, the controller may have replaced it.
+            if !deleted.as_ref().is_err_and(|error| error::status(error).is_some_and(|status| matches!(status.code, 404 | 409))) {
+                deleted?;
+            }
+        }
+    }
+    Ok(())
+}
