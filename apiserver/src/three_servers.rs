@@ -62,7 +62,7 @@ async fn with_namespace() -> (Servers, usize, usize) {
     (servers, follower, other)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn what_one_server_has_written_every_server_reads() {
     let (servers, follower, other) = with_namespace().await;
     for number in 0..5 {
@@ -77,7 +77,7 @@ async fn what_one_server_has_written_every_server_reads() {
     assert_eq!(list["items"].as_array().unwrap().len(), 5);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
     let (servers, cut, other) = with_namespace().await;
     let (alone, quorum) = (&servers.handles[cut], &servers.handles[other]);
@@ -120,7 +120,7 @@ async fn a_server_that_is_cut_off_says_so_and_comes_back_without_a_gap() {
     assert_eq!(version(&get(quorum, &format!("{MAPS}/third")).await.json()), third);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn without_a_quorum_nobody_answers_as_if_there_were_one() {
     let (servers, ..) = with_namespace().await;
     create(&servers.handles[0], "first").await;

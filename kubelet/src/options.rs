@@ -74,6 +74,8 @@ pub struct Options {
     pub configuration: Arc<Configuration>,
     /// Cancelled when the machine goes down: pods end in order, then the kubelet.
     pub machine_stops: CancellationToken,
+    /// Annotations with which the Node is registered.
+    pub annotations: BTreeMap<String, String>,
 }
 
 impl Options {

@@ -10,6 +10,7 @@ mod connections;
 pub mod conntrack;
 pub mod dns;
 pub mod endpoints;
+pub mod failures;
 pub mod health;
 mod http;
 pub mod index;
@@ -63,6 +64,8 @@ pub struct Options {
     pub loopback_load_balancers: Option<Cidr>,
     /// The node's network policies; `None` if they are not enforced.
     pub policies: Option<Arc<policies::Policies>>,
+    /// Receives the errors that persist.
+    pub failures: failures::Failures,
 }
 
 /// What the proxy tries again.
@@ -96,7 +99,7 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
     let names = dns::server::run(&options, index, &cancel);
     let policies = async {
         match &options.policies {
-            Some(policies) => policies.run(&cancel).await,
+            Some(policies) => policies.run(&options.failures, &cancel).await,
             None => nft::delete_tables(policies::name).await,
         }
     };

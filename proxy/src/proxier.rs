@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Options, affinity, base, conntrack,
     endpoints::{self, Family},
+    failures::{Failures, Part},
     health::{Checks, Ports},
     http,
     index::{Index, Key},
@@ -65,6 +66,7 @@ pub struct Proxier {
     pod_cidr: String,
     proxies_services: bool,
     routes_pods: bool,
+    failures: Failures,
     dns_address: Option<IpAddr>,
     loopback_load_balancers: Option<Cidr>,
 }
@@ -120,6 +122,7 @@ impl Proxier {
             pod_cidr: options.pod_cidr.clone(),
             proxies_services: options.proxies_services,
             routes_pods: options.routes_pods,
+            failures: options.failures.clone(),
             dns_address: options.serves_dns.then_some(options.dns_address.into()),
             loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
         }
@@ -227,8 +230,10 @@ impl Proxier {
         let anew = needed && !table.applied;
         let script = if anew { table.state.whole(&self.base(family, pod_cidr)) } else { script };
         let clients = if anew { table.clients().await } else { String::new() };
-        if needed && !script.is_empty() {
-            if let Err(error) = nft::apply(&script).await {
+        if !needed {
+            self.failures.clear(Part::Services(family));
+        } else if !script.is_empty() {
+            if let Err(error) = self.failures.record(Part::Services(family), nft::apply(&script).await) {
                 tracing::warn!(%error, "the kernel rejected the Service rules; rebuilding all of them");
                 table.applied = false;
                 return false;
@@ -327,6 +332,7 @@ mod tests {
 
     fn proxier(index: Index) -> Proxier {
         Proxier {
+            failures: Failures::default(),
             index: Arc::new(RwLock::new(index)),
             news: Arc::default(),
             services: Reflector::fixed([]),

@@ -35,8 +35,6 @@ pub struct Cluster {
     pub namespace: String,
     /// Set if the context is that of a local cluster and this process may control its nodes.
     pub local: Option<LocalCluster>,
-    /// The connection of `kontiki status`, which can only use a kubeconfig's current context.
-    pub operator: Option<operator::Cluster>,
     pub client: Client,
     transport: Arc<Authorized>,
     /// The kubeconfig's server, unless it is a loopback address, behind which other servers cannot be reached.
@@ -96,9 +94,11 @@ impl Cluster {
         let transport = Arc::new(Authorized { https, headers: headers(&config)? });
         let is_plain = config.impersonation.user.is_empty();
         let operator = operator::Cluster::open(options.kubeconfig.as_deref()).ok();
+        if let Some(operator) = operator.filter(|cluster| cluster.url == *server && !cluster.known_servers.is_empty()) {
+            transport.https.set_servers(&[vec![server.clone()], operator.known_servers].concat())?;
+        }
         Ok(Self {
             local: LocalCluster::of_context(&config.context, server).filter(|_| is_plain),
-            operator: operator.filter(|cluster| cluster.url == *server && is_plain && options.context.is_none()),
             client: Client::new(transport.clone(), &config.user_agent),
             transport,
             remote_server: config.discover_servers.then(|| server.clone()),

@@ -1,65 +1,34 @@
 //! The state of the Raft group, and the problems that `kontiki status` reports, as JSON for the page.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result};
-use jiff::Timestamp;
-use kontiki_api::resources::NODES;
-use kontiki_client::ListParams;
+use anyhow::Result;
 use kontiki_node::cluster::{
-    operator::health::{self, Machines, Observed},
-    protocol::Member,
+    operator::members,
+    status::{self, Problem},
 };
 use serde_json::{Value, json};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
 
 use crate::cluster::Cluster;
-
-/// Reading objects waits for a quorum.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Each member's state and lag. The term is the leader's.
 pub async fn members(cluster: &Cluster) -> Result<Value> {
     let members = cluster.members().await?;
-    let term = health::leader(&members).and_then(|leader| leader.status.as_ref()?.term);
-    let row = |member: &Member| {
-        json!({
-            "name": if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() },
-            "address": member.peer.ip(),
-            "state": health::state(member),
-            "revision": member.status.as_ref().map(|status| status.revision),
-            "lag": health::lag(member, &members),
-        })
-    };
-    Ok(json!({ "term": term, "members": members.iter().map(row).collect::<Vec<_>>() }))
+    let term = members::leader(&members).and_then(|leader| leader.status.as_ref()?.term);
+    let mut rows = members::summarize(&members);
+    rows.iter_mut().filter(|row| row.name.is_empty()).for_each(|row| row.name.clone_from(&row.id));
+    Ok(json!({ "term": term, "members": rows }))
 }
 
 /// The problems, each with its remedy, and for a local cluster the state of each node's processes.
 pub async fn status(cluster: &Cluster) -> Result<Value> {
-    if let Some(local) = cluster.local.clone() {
-        return spawn_blocking(move || local.status()).await?;
-    }
-    let members = cluster.members().await?;
-    let machines = timeout(READ_TIMEOUT, machines(cluster)).await.context("timed out").flatten();
-    let of_groups = match &cluster.operator {
-        Some(operator) if machines.is_ok() => operator.node_groups().await.1,
-        _ => Vec::new(),
+    let report = match cluster.local.clone() {
+        Some(local) => spawn_blocking(move || status::local::report(&local.name)).await??,
+        None => {
+            // The client fails over to the other servers by itself.
+            let connect = |_: &str| Ok(cluster.client.clone());
+            Box::pin(status::report(&status::Target { url: cluster.context.clone(), servers: Vec::new(), connect: &connect }))
+                .await?
+        }
     };
-    let problems = [health::problems(&Observed { members, machines }, Timestamp::now()), of_groups].concat();
-    Ok(json!({ "problems": problems, "processes": {} }))
-}
-
-async fn machines(cluster: &Cluster) -> Result<Machines> {
-    let summary = |node: &Value| {
-        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-        (node["metadata"]["name"].as_str().unwrap_or_default().to_owned(), is_ready)
-    };
-    let nodes = cluster.client.list::<Value>(NODES, "", &ListParams::default()).await?.items.iter().map(summary).collect();
-    let certificates = match &cluster.operator {
-        // The operator's connection does not fail over, and the loss of its server is reported already.
-        Some(operator) => operator.certificates().await.unwrap_or_default(),
-        None => Vec::new(),
-    };
-    Ok(Machines { nodes, certificates })
+    Ok(json!({ "problems": report.problems.iter().map(Problem::to_string).collect::<Vec<_>>(), "processes": report.processes }))
 }

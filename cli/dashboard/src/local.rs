@@ -1,15 +1,12 @@
-//! What root can do with a local cluster beyond its API: diagnose it and inject faults. Every method blocks.
+//! What root can do with a local cluster beyond its API: inject faults. Every method blocks.
 
 use anyhow::Result;
 use kontiki_deploy::local::{
-    diagnosis::{self, ObservedNode, Process},
     faults::{self, Action},
     paths::Paths,
-    preflight, provision, status,
+    preflight, provision,
 };
-use kontiki_node::cluster::autoscaler;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
 
 /// The subcommands of `kontiki node` that the page offers.
 #[derive(Clone, Copy, Deserialize)]
@@ -24,7 +21,7 @@ pub enum Fault {
 
 #[derive(Clone)]
 pub struct LocalCluster {
-    name: String,
+    pub name: String,
 }
 
 impl LocalCluster {
@@ -45,29 +42,5 @@ impl LocalCluster {
             Fault::Rejoin => Action::Rejoin,
         };
         faults::act(&self.name, node, action)
-    }
-
-    /// The result of [`crate::health::status`].
-    pub fn status(&self) -> Result<Value> {
-        let observed = status::observe(&self.name)?;
-        let (groups, problems) = autoscaler::local::status(&observed)?;
-        let report = diagnosis::diagnose(&observed).with_node_groups(&self.name, groups, problems);
-        // The report of a stopped cluster has only a line.
-        let mut problems = if report.healthy || !report.advice.is_empty() { report.advice } else { report.lines };
-        if let Some(pod) = observed.api.as_ref().and_then(|api| api.problems.first()) {
-            // The advice to describe a pod does not say what is wrong with it.
-            let at = problems.iter().position(|line| line.contains("describe pod")).unwrap_or(0);
-            problems.insert(at, format!("pod {}: {}", pod.name, pod.reason));
-        }
-        let process = |seen: &ObservedNode| {
-            let state = match seen.process {
-                Process::Running => "running",
-                Process::Stopped => "stopped",
-                Process::Paused => "paused",
-                Process::Down => "down",
-            };
-            (seen.node.name.clone(), Value::from(state))
-        };
-        Ok(json!({ "problems": problems, "processes": observed.nodes.iter().map(process).collect::<Map<_, _>>() }))
     }
 }

@@ -15,6 +15,7 @@ use kontiki_deploy::{
     },
     output,
 };
+use kontiki_node::cluster::status;
 
 /// Subcommands of `kontiki chaos`.
 #[derive(clap::Subcommand)]
@@ -56,7 +57,14 @@ pub fn run(command: Command) -> Result<ExitCode> {
     let runtime = super::runtime()?;
     let cancel = runtime.block_on(async { super::until_signal() })?;
     let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
-    let options = Options { cluster: arguments.name, scenario: arguments.scenario, seed, addresses: arguments.probe };
+    let options = Options {
+        cluster: arguments.name,
+        scenario: arguments.scenario,
+        seed,
+        addresses: arguments.probe,
+        observe: status::local::sample,
+        is_healthy: |name| Ok(status::local::report(name)?.problems.is_empty()),
+    };
     let passed = run::run(runtime.handle(), &options, &cancel)?;
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -4,6 +4,7 @@ use anyhow::Result;
 use kontiki_deploy::{
     local::{
         down::{self, Outcome},
+        paths::Paths,
         preflight,
     },
     output,
@@ -25,6 +26,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     preflight::require_root()?;
     let left = down::run(&arguments.name, arguments.keep_data)?;
     output::line(summary(&arguments.name, &left))?;
+    let backups = Paths::new(&arguments.name)?.kept_backups();
+    if !arguments.keep_data && backups.exists() {
+        output::line(format_args!("its backups and their secrets are kept in {}", backups.display()))?;
+    }
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `kontiki image`: imports images into the nodes of a local cluster, or into this machine's agent.
+//! `kontiki image`: imports, lists and removes the images of a local cluster's nodes, or of this machine's agent.
 
 use std::{
     fs,
@@ -14,12 +14,15 @@ use kontiki_deploy::{
     output,
     spec::Runtime,
 };
-use kontiki_kubelet::images::{ImageStore, Import, Progress, Source};
+use kontiki_kubelet::images::{ImageRecord, ImageStore, Import, Progress, Source};
 
 use kontiki_node::{
     agent::{endpoint_file, image_directory},
+    images::{Images, short_id},
     install::RUN_DIR,
 };
+
+use super::cluster::{backup::size, print_table};
 
 /// Flags.
 #[derive(clap::Args)]
@@ -34,21 +37,55 @@ enum Command {
     Import {
         /// A tar file (uncompressed, gzip, zstd or xz), a directory, or - for standard input
         file: PathBuf,
-        /// Name of the local cluster whose nodes receive the images
-        #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
-        name: String,
-        /// Data directory of this machine's agent, instead of a local cluster
-        #[arg(long)]
-        data_dir: Option<PathBuf>,
+        #[command(flatten)]
+        target: Target,
         /// Additional name for the image, such as app:1; the archive must contain one image
         #[arg(long)]
         tag: Option<String>,
     },
+    /// List the images; garbage collection never removes a pinned one
+    List(Target),
+    /// Remove images that no pod uses
+    Remove {
+        /// All names of an image, or its ID
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+        #[command(flatten)]
+        target: Target,
+        /// Do not check for pods; a running container of the image loses its files
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(clap::Args)]
+struct Target {
+    /// Name of the local cluster
+    #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
+    name: String,
+    /// Data directory of this machine's agent, instead of a local cluster
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
 }
 
 /// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<()> {
-    let Command::Import { file, name, data_dir, tag } = arguments.command;
+    let names = |image: &ImageRecord| if image.tags.is_empty() { "<none>".to_owned() } else { image.tags.join(",") };
+    match arguments.command {
+        Command::Import { file, target, tag } => import(&file, target, tag.as_deref()),
+        Command::List(target) => {
+            let pinned = |image: &ImageRecord| if image.is_pinned() { "yes" } else { "no" }.to_owned();
+            let row = |image: &ImageRecord| [names(image), short_id(image), size(image.size), pinned(image)];
+            print_table(["NAME", "ID", "SIZE", "PINNED"], Images::open(&target.name, target.data_dir)?.list()?.iter().map(row))
+        }
+        Command::Remove { images, target, force } => {
+            let removed = Images::open(&target.name, target.data_dir)?.remove(&images, force)?;
+            removed.iter().try_for_each(|image| output::line(format_args!("{} ({}) was removed", names(image), short_id(image))))
+        }
+    }
+}
+
+fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> Result<()> {
     let is_stdin = file == Path::new("-");
     ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
     let cluster = data_dir.is_none().then(|| Paths::new(&name)).transpose()?;
@@ -63,9 +100,9 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
     let stores: Vec<_> = directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
     let mut stdin = io::stdin();
-    let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(&file) };
+    let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(file) };
     let meter = Meter::new();
-    let import = Import { stores: &stores, tag: tag.as_deref(), progress: &|progress| meter.show(progress) };
+    let import = Import { stores: &stores, tag, progress: &|progress| meter.show(progress) };
     let imported = match with_containerd {
         Some((paths, spec)) => containerd::images::import(paths, spec, &import, source),
         None => import.run(source).map_err(Into::into),

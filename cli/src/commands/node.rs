@@ -105,7 +105,7 @@ enum Command {
         #[arg(long, default_value = "agent")]
         role: NewRole,
     },
-    /// Shut a node down and delete it, with its local volumes; refuses to break the quorum
+    /// Shut a node down and delete it; keeps its volumes' files, names their claims, and refuses to break the quorum
     Remove(Target),
     /// Shut the node down gracefully; it stays down
     Stop(Target),
@@ -134,8 +134,9 @@ pub fn run(NodeArguments { name, command }: &NodeArguments) -> Result<()> {
             return output::line(format_args!("{} is Ready", membership::add(name, role, &LocalOperator)?.name));
         }
         Command::Remove(Target { node }) => {
-            membership::remove(name, node, &LocalOperator)?;
-            return output::line(format_args!("{node} was removed"));
+            let report = membership::remove(name, node, &LocalOperator)?;
+            output::line(format_args!("{node} was removed"))?;
+            return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
         }
         Command::Stop(target) => (target, Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
         Command::Start(target) => (target, Action::Start, "is starting"),
@@ -149,5 +150,8 @@ pub fn run(NodeArguments { name, command }: &NodeArguments) -> Result<()> {
         Command::Rejoin(target) => (target, Action::Rejoin, "is connected again"),
     };
     faults::act(name, node, action)?;
+    if action == Action::Start {
+        membership::readmit(name, node, &LocalOperator)?;
+    }
     output::line(format_args!("{node} {done}"))
 }

@@ -4,14 +4,16 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
 use kontiki_deploy::{
-    local::{diagnosis, paths::Paths, preflight, status},
+    local::{paths::Paths, preflight},
     output,
 };
 use kontiki_node::cluster::{
-    autoscaler,
+    join_client::ServerUrl,
     operator::{Cluster, find_kubeconfig},
+    status::{self, Report, Target, Verdict},
 };
 
+use super::cluster::{member::print_members, printable};
 use crate::config_file::FlagValues;
 
 /// Flags.
@@ -23,29 +25,79 @@ pub struct Arguments {
     /// Kubeconfig of a cluster on real machines. Without a local cluster, $KUBECONFIG or /etc/kontiki/admin.kubeconfig is the default
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    /// Ask this server instead of the kubeconfig's, with the kubeconfig's credentials: HOST or https://HOST:PORT
+    #[arg(long, value_name = "URL")]
+    server: Option<ServerUrl>,
+    /// Print the report in this format
+    #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
+    output: Option<String>,
 }
 
-/// Prints it; fails if something is wrong.
+/// Prints the report; the exit code is 1 unless the cluster is healthy.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
+    let report = diagnose(arguments, flags)?;
+    match arguments.output {
+        Some(_) => output::line(serde_json::to_string_pretty(&report)?)?,
+        None => print(&report)?,
+    }
+    Ok(if report.health == Verdict::Healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
     let is_local = flags.if_set("name", &()).is_some() || Paths::new(&arguments.name)?.root().try_exists().unwrap_or(true);
-    let cluster = match &arguments.kubeconfig {
-        Some(path) => Some(Cluster::open(Some(path))?),
-        None if is_local => None,
+    let cluster = match (&arguments.kubeconfig, &arguments.server) {
+        (None, None) if is_local => None,
         // $KUBECONFIG may be empty, or name a cluster that has nothing to do with Kontiki.
-        None => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()).filter(|cluster| cluster.is_kontiki),
+        (None, None) => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()).filter(|cluster| cluster.is_kontiki),
+        (path, _) => Some(Cluster::open(path.as_deref())?),
     };
-    if let Some(cluster) = cluster {
-        return super::runtime()?.block_on(super::cluster::member::status(&cluster));
+    let Some(cluster) = cluster else {
+        preflight::require_root()?;
+        return status::local::report(&arguments.name);
+    };
+    let (url, servers) = match &arguments.server {
+        Some(server) => (server.to_string(), Vec::new()),
+        None => (cluster.url.clone(), cluster.known_servers.clone()),
+    };
+    let connect = |url: &str| cluster.client_of(vec![url.to_owned()]);
+    super::runtime()?.block_on(status::report(&Target { url, servers, connect: &connect }))
+}
+
+/// Scripts match the summary's labels, which are aligned for a local cluster and end with a colon for any other.
+fn print(report: &Report) -> Result<()> {
+    let is_local = !report.processes.is_empty();
+    let line = |text: String| output::line(printable(&text));
+    let fact = |label: &str, text: Option<String>| {
+        let text = text.unwrap_or_else(|| "unknown".to_owned());
+        line(if is_local { format!("{label:8} {text}") } else { format!("{label}: {text}") })
+    };
+    let health = match report.health {
+        Verdict::Healthy => "healthy",
+        Verdict::Unhealthy => "unhealthy",
+        Verdict::Unknown => "unknown",
+        Verdict::Stopped => {
+            return report.problems.iter().try_for_each(|only| line(format!("{}; {}", only.message, only.remedy)));
+        }
+    };
+    line(format!("cluster {}: {health}", report.cluster))?;
+    if is_local || report.members.is_empty() {
+        fact("servers", report.servers.map(|servers| format!("{} of {} ready", servers.ready, servers.total)))?;
     }
-    preflight::require_root()?;
-    let observed = status::observe(&arguments.name)?;
-    let (groups, problems) = autoscaler::local::status(&observed)?;
-    let report = diagnosis::diagnose(&observed).with_node_groups(&observed.name, groups, problems);
-    for line in &report.lines {
-        output::line(line)?;
+    if !report.members.is_empty() && (!is_local || report.nodes.is_none()) {
+        print_members(&report.members)?;
     }
-    for line in &report.advice {
-        output::line(format_args!("  * {line}"))?;
+    fact("nodes", report.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total)))?;
+    fact("pods", report.pods.as_ref().map(|pods| format!("{} running, {} failing", pods.running, pods.failing)))?;
+    if let Some(first) = report.first_expiry.as_ref().filter(|_| !is_local) {
+        line(format!("certificates: the first expires at {:.0}, on {}", first.time, first.node))?;
     }
-    Ok(if report.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    for group in &report.node_groups {
+        line(format!("{} {group}", if is_local { "group   " } else { "node group" }))?;
+    }
+    if report.last_backup.is_some() || !is_local && !report.members.is_empty() {
+        let last = report.last_backup.as_ref().map(|last| format!("{}, by {}, in {}", last.time, last.server, last.location));
+        let note = if report.backups_scheduled { "" } else { " (the schedule is off)" };
+        fact(if is_local { "backup" } else { "last backup" }, Some(last.unwrap_or_else(|| "none".to_owned()) + note))?;
+    }
+    report.problems.iter().try_for_each(|problem| line(format!("  * {problem}")))
 }

@@ -87,16 +87,16 @@ impl Collector {
     /// Takes note of what is there and in use.
     async fn look(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
         let images = options.images.list_images().await.unwrap_or_default();
-        let mut used = used(options, pods).await;
+        let mut used = used(options, pods).await.unwrap_or_default();
         used.extend(images.iter().filter(|image| image.pinned).map(|image| image.id.clone()));
         note(&mut self.known.lock(), &images, &used, now);
         images
     }
 }
 
-/// Identifiers of images that containers have, or pods are about to.
-async fn used(options: &Options, pods: &Handle) -> BTreeSet<String> {
-    let containers = options.runtime.list_containers().await.unwrap_or_default();
+/// Identifiers of images that containers have, or pods are about to; `None` if the runtime does not respond.
+async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
+    let containers = options.runtime.list_containers().await.ok()?;
     let mut names: BTreeSet<String> = containers.into_iter().map(|container| container.image).collect();
     for pod in pods.active() {
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -107,15 +107,16 @@ async fn used(options: &Options, pods: &Handle) -> BTreeSet<String> {
     for name in names {
         used.extend(options.images.image_status(&name).await.ok().flatten().map(|image| image.id));
     }
-    used
+    Some(used)
 }
 
 /// Removes images; says how many bytes that frees.
 async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) -> u64 {
     let mut freed = 0;
     for (id, size) in chosen {
-        // Gigabytes take their time, and a pod may have come meanwhile.
-        if used(options, pods).await.contains(&id) {
+        // Gigabytes take their time, and a pod or an import may have come meanwhile.
+        let is_unpinned = options.images.image_status(&id).await.is_ok_and(|image| image.is_some_and(|image| !image.pinned));
+        if !is_unpinned || used(options, pods).await.is_none_or(|used| used.contains(&id)) {
             continue;
         }
         match options.images.remove_image(&id).await {

@@ -115,11 +115,23 @@ impl Import<'_> {
                 });
                 archive.add_layer(member.size, contents).map_err(at(&path))?;
             }
-            // containerd refuses an archive whose image has no name.
-            let names = if record.digests.is_empty() { vec![format!("import@{}", record.id)] } else { record.digests.clone() };
+            // The ID in the place of a digest pins the image. It also names one without a name, which containerd would refuse.
+            let repository = record.digests.first().and_then(|name| name.split('@').next()).unwrap_or("import");
+            let mut names = record.digests.clone();
+            names.extend(Some(format!("{repository}@{}", record.id)).filter(|pin| !record.digests.contains(pin)));
             archive.finish(&image.config, &[record.tags.clone(), names].concat()).map_err(at(&path))?;
         }
         Ok(imported)
+    }
+
+    /// The images of an archive that [`Self::convert`] wrote.
+    ///
+    /// # Errors
+    /// The archive cannot be read.
+    pub fn inspect(archive: &Path) -> io::Result<Vec<ImageRecord>> {
+        let import = Import { stores: &[], tag: None, progress: &|_| {} };
+        // It is not compressed, so nothing is spooled.
+        Ok(import.read(Source::Path(archive), Path::new(""))?.1.images)
     }
 
     /// Finds and names the images of an archive. Their layers may be in `spool`.
@@ -234,7 +246,12 @@ fn merge_duplicates(images: Vec<Image>) -> Vec<Image> {
 }
 
 fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> {
-    let mut record = ImageRecord { id: image.id.clone(), config: ImageConfig::parse(&image.config)?, ..ImageRecord::default() };
+    let mut record = ImageRecord {
+        id: image.id.clone(),
+        origin: super::Origin::Imported,
+        config: ImageConfig::parse(&image.config)?,
+        ..ImageRecord::default()
+    };
     let bare_tag = image.bare_tag.as_ref().filter(|_| image.names.is_empty());
     // A Docker archive has no manifest, so the image's identifier stands in for its digest.
     let digests = if image.digests.is_empty() { std::slice::from_ref(&image.id) } else { &image.digests[..] };

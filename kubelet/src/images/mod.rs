@@ -38,4 +38,4 @@ pub use self::config::ImageConfig;
 pub use self::import::{Import, Imported, Progress, Source};
 pub use self::keyring::fits;
 pub use self::pull::{Found, PULLS_AT_ONCE, Puller};
-pub use self::store::{ImageRecord, ImageStore};
+pub use self::store::{ImageRecord, ImageStore, Origin};

@@ -159,6 +159,7 @@ async fn describe(
     let repository = name::repository(reference);
     let image = ImageRecord {
         id: manifest.config.digest.clone(),
+        origin: super::Origin::Pulled,
         tags: name::tagged(reference).into_iter().collect(),
         digests: manifest.digests.iter().map(|digest| format!("{repository}@{digest}")).collect(),
         config: ImageConfig::parse(&config).map_err(|error| PullError::Failed(error.to_string()))?,

@@ -49,6 +49,44 @@ pub struct ImageRecord {
     pub layers: Vec<String>,
     /// What it says about containers.
     pub config: ImageConfig,
+    /// How it got onto the node.
+    #[serde(default)]
+    pub origin: Origin,
+}
+
+/// The source of an image. An image with several sources has the greatest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Origin {
+    /// Stored by a release before 0.3.0.
+    #[default]
+    Unknown,
+    /// A registry.
+    Pulled,
+    /// `kontiki image import`.
+    Imported,
+}
+
+impl ImageRecord {
+    /// Whether garbage collection keeps the image, because no registry is known to have it.
+    pub fn is_pinned(&self) -> bool {
+        self.origin != Origin::Pulled
+    }
+
+    /// Whether `image` is its ID, or one of its names as a pod may spell it.
+    pub fn is_named(&self, image: &str) -> bool {
+        self.id == image || name_matcher(image).is_some_and(|matches| matches(self))
+    }
+}
+
+fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
+    let reference = name::parse(image).ok()?;
+    let digest = reference.digest().map(|digest| format!("{}@{digest}", name::repository(&reference)));
+    let tag = name::tagged(&reference);
+    Some(move |record: &ImageRecord| {
+        digest.as_ref().is_some_and(|digest| record.digests.contains(digest))
+            || tag.as_ref().is_some_and(|tag| record.tags.contains(tag))
+    })
 }
 
 /// The images of one node. Another process may add to the same folder (`kontiki image import`).
@@ -173,14 +211,8 @@ impl ImageStore {
         if let Some(record) = images.get(image) {
             return Some(Arc::clone(record));
         }
-        let reference = name::parse(image).ok()?;
-        let digest = reference.digest().map(|digest| format!("{}@{digest}", name::repository(&reference)));
-        let tag = name::tagged(&reference);
-        let named = |record: &&Arc<ImageRecord>| {
-            digest.as_ref().is_some_and(|digest| record.digests.contains(digest))
-                || tag.as_ref().is_some_and(|tag| record.tags.contains(tag))
-        };
-        images.values().find(named).cloned()
+        let matches = name_matcher(image)?;
+        images.values().find(|record| matches(record)).cloned()
     }
 
     /// All images.
@@ -202,6 +234,7 @@ impl ImageStore {
         let mut named = ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&there) };
         merge(&mut named.tags, &image.tags);
         merge(&mut named.digests, &image.digests);
+        named.origin = named.origin.max(image.origin);
         if named == *there { Ok(Some(there)) } else { self.insert(named).map(Some) }
     }
 
@@ -213,6 +246,7 @@ impl ImageStore {
         if let Some(before) = images.get(&record.id) {
             merge(&mut record.tags, &before.tags);
             merge(&mut record.digests, &before.digests);
+            record.origin = record.origin.max(before.origin);
         }
         let record = Arc::new(record);
         let robbed =
@@ -356,5 +390,16 @@ mod tests {
         assert!(Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());
         drop(packed);
         assert_eq!(fs::read_dir(store.staging().folder()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn only_an_image_that_was_pulled_and_never_imported_is_unpinned() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
+        let image = record("sha256:a", "docker.io/library/a:1", &[]);
+        assert!(store.insert(image.clone()).unwrap().is_pinned());
+        for (origin, is_pinned) in [(Origin::Pulled, false), (Origin::Imported, true), (Origin::Pulled, true)] {
+            assert_eq!(store.name(&ImageRecord { origin, ..image.clone() }).unwrap().unwrap().is_pinned(), is_pinned);
+        }
     }
 }

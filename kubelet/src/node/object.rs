@@ -169,6 +169,9 @@ pub fn describe(options: &Options) -> Value {
         "metadata": { "name": options.node_name, "labels": labels, "annotations": { ATTACHED_BY_CONTROLLER: "true" } },
         "spec": {},
     });
+    for (key, value) in &options.annotations {
+        node["metadata"]["annotations"][key] = json!(value);
+    }
     if let Some(id) = &options.configuration.provider_id {
         node["spec"]["providerID"] = json!(id);
     }

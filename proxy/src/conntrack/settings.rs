@@ -32,13 +32,17 @@ fn raise(file: &str, value: usize) {
     }
 }
 
+fn table_size(cpus: usize) -> usize {
+    let (per_cpu, min, max) = CONNECTIONS;
+    (per_cpu * cpus).clamp(min, max)
+}
+
 /// Sets them. There are none before the kernel has rules that ask for connections.
 pub fn set() {
     for (name, value) in SETTINGS {
         write(&format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), value);
     }
-    let (each, least, most) = CONNECTIONS;
-    let wanted = (each * available_parallelism().map_or(1, usize::from)).clamp(least, most);
+    let wanted = table_size(available_parallelism().map_or(1, usize::from));
     raise(MOST, wanted);
     raise(BUCKETS, wanted / 4);
 }
@@ -93,5 +97,10 @@ except OSError as error: print(error.strerror)"#;
             assert_eq!(run("python3", &["-c", TALK]), "ping");
         });
         tried.join().unwrap();
+    }
+
+    #[test]
+    fn table_size_grows_with_the_cpus_within_bounds() {
+        assert_eq!([1, 4, 16, 512].map(table_size), [131_072, 131_072, 524_288, 1_048_576]);
     }
 }

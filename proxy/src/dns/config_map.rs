@@ -23,7 +23,7 @@ use super::{
     routing::Router,
     settings::{ClusterDns, Data, Settings},
 };
-use crate::Options;
+use crate::{Options, failures::Part};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-dns";
@@ -79,7 +79,7 @@ impl<'a> Loader<'a> {
         loop {
             let config_map = config_maps.get(NAMESPACE, NAME).unwrap_or_default();
             let is_reported = rejected.as_ref().is_some_and(|rejected| Arc::ptr_eq(rejected, &config_map));
-            if !is_reported && let Err(error) = self.update(&config_map).await {
+            if !is_reported && let Err(error) = options.failures.record(Part::DnsConfiguration, self.update(&config_map).await) {
                 report(&recorder, &config_map, &error);
                 rejected = Some(config_map);
             }

@@ -30,7 +30,12 @@ use super::{
     settings::ClusterDns,
     tcp, udp,
 };
-use crate::{Error, Options, http, index::Index};
+use crate::{
+    Error, Options,
+    failures::{Failures, Part},
+    http,
+    index::Index,
+};
 
 /// Pause before a port that somebody else has is tried again.
 const RETRY: Duration = Duration::from_secs(2);
@@ -51,16 +56,16 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
     let resolver = Arc::new(Resolver { index, domain: cluster.domain.clone(), server: cluster.address, router });
     let loader = Loader::restore(&resolver.router, cluster, options.dns_state_file.clone());
     tokio::join!(
-        answer(address, Handler { resolver: Arc::clone(&resolver) }, cancel),
+        answer(address, Handler { resolver: Arc::clone(&resolver) }, &options.failures, cancel),
         cancel.run_until_cancelled(loader.watch(options, cancel)),
     );
 }
 
-async fn answer(address: Ipv4Addr, handler: Handler, cancel: &CancellationToken) {
+async fn answer(address: Ipv4Addr, handler: Handler, failures: &Failures, cancel: &CancellationToken) {
     let mut told = String::new();
     loop {
-        match Server::bind(address, handler.clone()).await {
-            Ok(server) => return server.serve(cancel.clone()).await,
+        match failures.record(Part::DnsServer, Server::bind(address, handler.clone()).await) {
+            Ok(server) => return server.serve(failures, cancel.clone()).await,
             Err(error) if error.to_string() == told => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot start the DNS server, so this node's pods cannot resolve names; retrying");
@@ -106,7 +111,7 @@ impl Server {
     }
 
     /// Serves until `cancel`, then gives the address back.
-    async fn serve(self, cancel: CancellationToken) {
+    async fn serve(self, failures: &Failures, cancel: CancellationToken) {
         if let Some(listener) = self.metrics {
             let registry = metrics::registry();
             tokio::spawn(http::serve(listener, move |path| http::metrics(path, &registry), cancel.clone()));
@@ -114,7 +119,7 @@ impl Server {
         tokio::join!(
             udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
             tcp::serve(self.streams, self.handler, cancel.clone()),
-            cancel.run_until_cancelled(keep_address(self.address, LOOK_PERIOD)),
+            cancel.run_until_cancelled(keep_address(self.address, LOOK_PERIOD, failures.clone())),
         );
         if let Err(error) = set_address("del", self.address).await {
             tracing::debug!(error, "cannot remove the DNS server's address");
@@ -130,11 +135,12 @@ async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
 }
 
 /// Takes the address again when whoever manages the node's network has removed it: the sockets stay, and hear nothing.
-async fn keep_address(address: Ipv4Addr, period: Duration) {
+async fn keep_address(address: Ipv4Addr, period: Duration, failures: Failures) {
     loop {
         tokio::time::sleep(period).await;
         let is_lost = UdpSocket::bind((address, 0)).await.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
-        if is_lost && let Err(error) = set_address("replace", address).await {
+        let restored = if is_lost { set_address("replace", address).await } else { Ok(()) };
+        if let Err(error) = failures.record(Part::DnsServer, restored) {
             tracing::warn!(error, "the DNS server's address is missing, so this node's pods cannot resolve names");
         }
     }
@@ -311,7 +317,7 @@ mod tests {
                 }
             };
             tokio::select! {
-                () = keep_address(address, Duration::from_millis(5)) => {}
+                () = keep_address(address, Duration::from_millis(5), Failures::default()) => {}
                 back = tokio::time::timeout(Duration::from_secs(30), removed) => back.unwrap(),
             }
         });
@@ -332,7 +338,8 @@ mod tests {
                 while !is_answered(address).await {}
                 cancel.cancel();
             };
-            let both = async { tokio::join!(answer(address, handler(Index::default()), &cancel), asked) };
+            let failures = Failures::default();
+            let both = async { tokio::join!(answer(address, handler(Index::default()), &failures, &cancel), asked) };
             tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
         });
     }

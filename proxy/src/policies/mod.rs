@@ -33,7 +33,14 @@ use self::{
     model::{Namespace, Policy},
     rules::Rules,
 };
-use crate::{Error, base, endpoints::Family, index::Key, nft, ruleset::State};
+use crate::{
+    Error, base,
+    endpoints::Family,
+    failures::{Failures, Part},
+    index::Key,
+    nft,
+    ruleset::State,
+};
 
 /// Changes that come within this time go into one transaction.
 const GATHER: Duration = Duration::from_millis(5);
@@ -134,9 +141,10 @@ impl Policies {
     }
 
     /// Keeps the rules until `cancel`; they stay when it ends.
-    pub async fn run(&self, cancel: &CancellationToken) {
+    pub async fn run(&self, failures: &Failures, cancel: &CancellationToken) {
+        let failures = failures.clone();
         tokio::select! {
-            () = self.keep(async |script| nft::apply(&script).await, nft::LOOK_PERIOD) => {}
+            () = self.keep(async move |script| failures.record(Part::Policies, nft::apply(&script).await), nft::LOOK_PERIOD) => {}
             () = cancel.cancelled() => {}
         }
     }

@@ -52,3 +52,11 @@ impl Drop for Consensus {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn consensus_has_one_worker_thread() {
+        assert_eq!(super::Consensus::start().unwrap().handle().metrics().num_workers(), 1);
+    }
+}

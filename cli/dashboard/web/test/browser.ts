@@ -154,7 +154,7 @@ async function survivesTheLeader(page: Page) {
   await page.getByRole("link", { name: "Overview" }).click();
   // This watch was opened before the kill.
   await sees(section(page, "Nodes"), "Cordoned");
-  await sees(section(page, "Problems"), "kubectl uncordon agent-1");
+  await sees(section(page, "Problems"), "kontiki uncordon agent-1");
   await sees(page.locator(".top"), "Live");
 }
 

@@ -1,4 +1,4 @@
-//! `kontiki backup`: takes, lists and restores backups of a cluster. Also their line in `kontiki status`.
+//! `kontiki backup`: takes, lists and restores backups of a cluster.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
@@ -7,7 +7,6 @@ use kontiki_deploy::output;
 use kontiki_node::cluster::{
     backup::{self, Location, RestoreOptions, Stored},
     operator::Cluster,
-    protocol::Member,
 };
 
 use super::{Arguments, printable};
@@ -16,14 +15,18 @@ use crate::commands::{runtime, server::DEFAULT_DATA_DIR};
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// Take a backup now, to the --backup-location of the server that the kubeconfig leads to; retention never deletes it
-    Create,
+    Create {
+        /// Take it on this server instead
+        #[arg(long, value_name = "SERVER")]
+        on: Option<String>,
+    },
     /// List the backups of all servers, oldest first
     List {
         /// List this directory or s3://BUCKET/PATH instead, which needs no cluster
         #[arg(long)]
         location: Option<Location>,
     },
-    /// Make this empty machine the first server of a cluster, from a backup
+    /// Restore a cluster from a backup, on this empty machine or with --local
     Restore(Restore),
 }
 
@@ -34,6 +37,9 @@ pub struct Restore {
     /// File with the backup's secret: a copy of a server's DATA_DIR/server/backup-secret, or of its --backup-secret-file
     #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_SECRET_FILE")]
     secret_file: PathBuf,
+    /// Restore into this stopped or new local cluster
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["data_dir", "store_dir", "name", "advertise_address", "store_peer_port"])]
+    local: Option<String>,
     /// The server's data directory
     #[arg(long, default_value = DEFAULT_DATA_DIR, env = "KONTIKI_DATA_DIR")]
     data_dir: PathBuf,
@@ -56,7 +62,7 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
     let cluster = || Cluster::open(kubeconfig.as_deref());
     runtime()?.block_on(async {
         match command {
-            Command::Create => create(&cluster()?).await,
+            Command::Create { on } => create(&cluster()?, on.as_deref()).await,
             Command::List { location: None } => list(&cluster()?).await,
             Command::List { location: Some(location) } => {
                 ensure!(kubeconfig.is_none(), "--kubeconfig has no effect with --location");
@@ -71,9 +77,9 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
     })
 }
 
-async fn create(cluster: &Cluster) -> Result<()> {
+async fn create(cluster: &Cluster, on: Option<&str>) -> Result<()> {
     let progress = |server: &str, elapsed: Duration| eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs());
-    let (Stored { name, bytes }, status) = cluster.create_backup(progress).await?;
+    let (Stored { name, bytes }, status) = cluster.create_backup(on, progress).await?;
     output::line(printable(&format!("{} saved {}/{name} ({})", name.server, status.location, size(bytes))))?;
     output::line(format_args!("Restoring it needs the secret in {}. Keep a copy elsewhere.", printable(&status.secret_file)))
 }
@@ -100,11 +106,21 @@ fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> 
     super::print_table(["TIME", "SERVER", "SIZE", "BACKUP"], rows)
 }
 
-fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     if bytes < 10 << 20 { format!("{}KiB", bytes.div_ceil(1 << 10)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
 }
 
 async fn restore(flags: Restore) -> Result<()> {
+    if let Some(name) = &flags.local {
+        kontiki_deploy::local::preflight::require_root()?;
+        let (restored, previous) =
+            backup::restore_local(name, flags.backup, flags.secret_file, |step| eprintln!("{step}")).await?;
+        output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
+        if let Some(previous) = previous {
+            output::line(format_args!("The servers' previous data is kept in {}.", previous.display()))?;
+        }
+        return output::line(format_args!("Start it with `kontiki up --name {name}` and its usual flags."));
+    }
     let options = RestoreOptions {
         backup: flags.backup,
         secret_file: flags.secret_file,
@@ -126,16 +142,4 @@ async fn restore(flags: Restore) -> Result<()> {
         }
         None => Ok(()),
     }
-}
-
-/// Prints the newest backup that a responding server has taken.
-pub fn print_status(members: &[Member]) -> Result<()> {
-    let statuses: Vec<_> = members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref()).collect();
-    let newest = statuses.iter().filter_map(|status| Some((&status.last.as_ref()?.name, status))).max_by_key(|(name, _)| *name);
-    let last = match newest {
-        Some((name, status)) => format!("{}, by {}, in {}", name.time, name.server, status.location),
-        None => "none".to_owned(),
-    };
-    let note = if statuses.iter().any(|status| status.is_scheduled) { "" } else { " (the schedule is off)" };
-    output::line(format_args!("last backup: {}{note}", printable(&last)))
 }

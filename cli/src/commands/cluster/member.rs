@@ -1,13 +1,10 @@
-//! `kontiki member`: lists and removes the servers of a cluster. Also the `kontiki status` of such a cluster.
-
-use std::process::ExitCode;
+//! `kontiki member`: lists and removes the servers of a cluster.
 
 use anyhow::Result;
-use jiff::Timestamp;
 use kontiki_deploy::output;
-use kontiki_node::cluster::{
-    operator::{Cluster, health},
-    protocol::Member,
+use kontiki_node::cluster::operator::{
+    Cluster,
+    members::{self, Summary},
 };
 
 #[derive(clap::Subcommand)]
@@ -23,45 +20,24 @@ pub enum Command {
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     match command {
-        Command::List => print_members(&cluster.members().await?),
+        Command::List => print_members(&members::summarize(&cluster.members().await?)),
         Command::Remove { name } => {
-            cluster.remove_member(&name).await?;
-            output::line(format_args!("member {name} was removed"))
+            let volumes = cluster.remove_member(&name).await?;
+            output::line(format_args!("member {name} was removed"))?;
+            let describe = |volume| format!("{volume} has lost its node; its files stay on that machine's disk");
+            volumes.into_iter().try_for_each(|volume| output::line(super::printable(&describe(volume))))
         }
     }
 }
 
-fn print_members(members: &[Member]) -> Result<()> {
-    let row = |member: &Member| {
+/// Without a leader there is no lag, and the last column has each member's revision instead.
+pub fn print_members(members: &[Summary]) -> Result<()> {
+    let has_leader = members.iter().any(|member| member.lag.is_some());
+    let row = |member: &Summary| {
         let name = if member.name.is_empty() { "-" } else { &member.name };
-        let lag = health::lag(member, members).map_or_else(|| "-".to_owned(), |lag| lag.to_string());
-        [name.to_owned(), format!("{:x}", member.id), member.peer.ip().to_string(), health::state(member).to_owned(), lag]
+        let number = if has_leader { member.lag } else { member.revision };
+        let number = number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+        [name.to_owned(), member.id.clone(), member.address.to_string(), member.state.to_owned(), number]
     };
-    super::print_table(["NAME", "ID", "ADDRESS", "STATE", "LAG"], members.iter().map(row))
-}
-
-/// Prints the cluster's health; the exit code is 1 if it has a problem.
-pub async fn status(cluster: &Cluster) -> Result<ExitCode> {
-    let observed = cluster.observe().await?;
-    let (groups, of_groups) = if observed.machines.is_ok() { cluster.node_groups().await } else { Default::default() };
-    let problems = [health::problems(&observed, Timestamp::now()), of_groups].concat();
-    output::line(format_args!("cluster {}: {}", cluster.url, if problems.is_empty() { "healthy" } else { "unhealthy" }))?;
-    print_members(&observed.members)?;
-    if let Ok(machines) = &observed.machines {
-        let ready = machines.nodes.iter().filter(|(_, is_ready)| *is_ready).count();
-        output::line(format_args!("nodes: {ready} of {} Ready", machines.nodes.len()))?;
-        if let Some((expires, name)) =
-            machines.certificates.iter().filter_map(|record| Some((record.expires?, &record.name))).min()
-        {
-            output::line(format_args!("certificates: the first expires at {expires:.0}, on {}", super::printable(name)))?;
-        }
-    }
-    for group in &groups {
-        output::line(format_args!("node group {}", super::printable(group)))?;
-    }
-    super::backup::print_status(&observed.members)?;
-    for problem in &problems {
-        output::line(format_args!("  * {}", super::printable(problem)))?;
-    }
-    Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    super::print_table(["NAME", "ID", "ADDRESS", "STATE", if has_leader { "LAG" } else { "REVISION" }], members.iter().map(row))
 }

@@ -8,7 +8,7 @@ use std::{
 
 use kontiki_node::cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
 
-use super::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags};
+use super::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, store_flags::StoreFlags};
 use crate::{
     api_flags::{admission, authorization, general, oidc, webhooks},
     commands::{controller_flags::ControllerFlags, join_flags::JoinFlags, node_flags::NodeFlags, vpa_flags::VpaFlags},
@@ -58,6 +58,8 @@ pub struct Arguments {
     /// The store's peer port
     #[arg(long, default_value_t = 2380, env = "KONTIKI_STORE_PEER_PORT")]
     pub(super) store_peer_port: u16,
+    #[command(flatten)]
+    pub(super) store: StoreFlags,
     /// Additional public or private keys that verify ServiceAccount tokens, comma-separated. To rotate the signing key, first add
     /// the new key here on every server, and keep the old one here until its tokens have expired
     #[arg(long, value_delimiter = ',', env = "KONTIKI_SERVICE_ACCOUNT_KEY_FILE")]

@@ -4,6 +4,7 @@ mod autoscaler_flags;
 mod backup_flags;
 mod flags;
 mod options;
+mod store_flags;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_deploy::local::node_init::OUTPUT_IS_LOG;

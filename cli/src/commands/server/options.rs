@@ -50,12 +50,14 @@ pub fn validate(arguments: &Arguments) -> Result<()> {
     ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4])).map_err(anyhow::Error::msg)?;
     arguments.controllers.options(&initial.cluster_cidr, None, &arguments.vpa)?;
     settings(arguments, &issuer(&initial), BTreeMap::new())?;
+    arguments.store.timing()?;
     user_headers(arguments)?;
     audit(arguments).map(drop)
 }
 
 pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String, String>) -> Result<server::Options> {
-    let Identity { name, address, settings: cluster, credentials, store } = identity;
+    let Identity { name, address, settings: cluster, credentials, mut store } = identity;
+    arguments.store.apply(&mut store)?;
     let (advertise, issuer) = (SocketAddr::new(address, cluster.api_port), issuer(&cluster));
     let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let headers = user_headers(arguments)?;

@@ -10,6 +10,8 @@ mod logging;
 mod options;
 mod startup_log;
 
+pub(super) use self::options::tuning::{QUOTA_BYTES, Timing};
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 

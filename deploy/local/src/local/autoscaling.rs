@@ -14,7 +14,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use kontiki_client::Client;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -24,7 +23,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{forwarder::services, join::Operator, link, membership, paths::Paths, provision};
+use super::{join::Operator, membership, paths::Paths, provision};
 use crate::{
     files::remove_if_exists,
     spec::{AGENTS_MAX, ClusterSpec, Node, Role, node_name},
@@ -110,16 +109,6 @@ pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
         .await
         .context("the local cluster's supervisor does not respond; `kontiki up` starts it")?
         .map_err(|error| anyhow!(error))
-}
-
-/// Runs `read` with an administrator's client of the given servers. Blocks.
-pub fn query<T: Send + 'static>(
-    paths: &Paths,
-    servers: &[Node],
-    read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let client = services::client_of(paths, servers.iter().map(Node::api_server).collect())?;
-    link::inside(&paths.link(), async move |_| read(client).await)
 }
 
 struct Service {

@@ -14,7 +14,7 @@ use super::{
     cgroup::{self, Cgroup},
     faults, link, lock, name_conflict, node_root,
     paths::{DEFAULT_STATE, Paths},
-    provision, supervisor,
+    provision, salvage, supervisor,
 };
 use crate::kubeconfig;
 
@@ -87,6 +87,9 @@ fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
 /// Removes what is the cluster's, and its folder unless more lies there: the user says where clusters lie, and may have a
 /// folder of the same name.
 fn remove_data(paths: &Paths) -> Result<Outcome> {
+    for node in salvage::entries(&paths.nodes())? {
+        salvage::backups(paths, &node.file_name().to_string_lossy())?;
+    }
     for part in paths.parts() {
         let removed = if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
         if let Err(error) = removed

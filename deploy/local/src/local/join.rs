@@ -3,24 +3,36 @@
 //! All nodes boot at once. A node's init holds a process back until its token or certificate is there.
 
 use std::{
+    fs,
     net::IpAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
+use kontiki_api::node_volume::NodeVolume;
 
 use super::{link, paths::Paths};
 use crate::{
-    files::{SECRET, write_atomically},
+    files::{SECRET, remove_if_exists, write_atomically},
     spec::{ClusterSpec, Formation, Node, Role},
 };
+
+/// Lifetime of a node's token, in case the command that issued it is interrupted before it deletes the token.
+pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 
 /// The operator's commands, which `kontiki-node` implements. They run in the link namespace, with a server's admin kubeconfig.
 #[async_trait(?Send)]
 pub trait Operator: Sync {
-    /// Creates a join token that does not expire.
+    /// Creates a join token that lasts [`TOKEN_TTL`].
     async fn create_token(&self, kubeconfig: &Path, role: Role) -> Result<String>;
+    /// Deletes a join token, if it exists.
+    async fn delete_token(&self, kubeconfig: &Path, token: &str) -> Result<()>;
+    /// Makes the agent with this [`state_directory`] the owner of its name.
+    async fn assign_name(&self, kubeconfig: &Path, agent: &Node, state_directory: &Path) -> Result<()>;
+    /// The volumes whose data is stored on a node.
+    async fn volumes_on(&self, kubeconfig: &Path, name: &str) -> Result<Vec<NodeVolume>>;
     /// Removes a server from the store, if it is a member. Fails if that would cost the quorum.
     async fn remove_member(&self, kubeconfig: &Path, node: &Node) -> Result<()>;
     /// Deletes the Node and the pods of a machine that is gone, and frees its name.
@@ -55,10 +67,15 @@ pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Op
     members.into_iter().find(|server| *server != node).cloned()
 }
 
+fn has_token(paths: &Paths, node: &Node) -> bool {
+    let written = fs::metadata(paths.token(&node.name)).and_then(|file| file.modified());
+    written.is_ok_and(|time| time.elapsed().unwrap_or_default() < TOKEN_TTL / 2)
+}
+
 fn needs_token(paths: &Paths, spec: &ClusterSpec, node: &Node) -> bool {
     spec.formation == Formation::Join
         && !has_joined(paths, node)
-        && !paths.token(&node.name).exists()
+        && !has_token(paths, node)
         && entry_server(paths, spec, node).is_some()
 }
 
@@ -68,7 +85,7 @@ pub(super) fn has_credentials(paths: &Paths, spec: &ClusterSpec, node: &Node, pr
         (Formation::Explicit, ..) => true,
         (Formation::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
         // A node sees no other node's directory, so it cannot use `entry_server`.
-        (Formation::Join, ..) => has_joined(paths, node) || paths.token(&node.name).exists() || has_seeded_keys(paths, node),
+        (Formation::Join, ..) => has_joined(paths, node) || has_token(paths, node) || has_seeded_keys(paths, node),
     }
 }
 
@@ -89,4 +106,28 @@ pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>, operat
     let token = link::inside(&paths.link(), async move |_| operator.create_token(&kubeconfig, role).await);
     let token = token.context("create a join token")?;
     nodes.into_iter().try_for_each(|node| write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET))
+}
+
+/// Deletes the tokens with which `nodes` have joined.
+pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node], operator: &'static dyn Operator) -> Result<()> {
+    let files: Vec<PathBuf> = nodes.iter().map(|node| paths.token(&node.name)).collect();
+    let mut tokens: Vec<String> = files.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
+    tokens.dedup();
+    for token in tokens {
+        let kubeconfig = paths.admin_kubeconfig(&server.name);
+        link::inside(&paths.link(), async move |_| operator.delete_token(&kubeconfig, &token).await)
+            .context("delete a join token")?;
+    }
+    files.iter().try_for_each(|file| remove_if_exists(file))
+}
+
+/// Gives each agent its name. After a restore, the cluster's records may lack an agent, or describe an earlier one.
+pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, operator: &'static dyn Operator) -> Result<()> {
+    // An agent that has a token and has not joined yet is claiming its name itself.
+    let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));
+    for agent in spec.nodes().into_iter().filter(|node| spec.formation == Formation::Join && is_settled(node)) {
+        let (kubeconfig, directory) = (paths.admin_kubeconfig(&server.name), state_directory(paths, &agent));
+        link::inside(&paths.link(), async move |_| operator.assign_name(&kubeconfig, &agent, &directory).await)?;
+    }
+    Ok(())
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::{
     addons,
@@ -20,7 +20,7 @@ use super::{
     paths::Paths,
     provision,
     readiness::Waiter,
-    supervisor,
+    salvage, supervisor,
 };
 use crate::{
     files::{SECRET, write_atomically},
@@ -37,6 +37,14 @@ struct Change {
     spec: ClusterSpec,
     operator: &'static dyn Operator,
     lock: Lock,
+}
+
+/// What a removal does with a node whose local volumes have data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Volumes {
+    /// The user has not named the node.
+    Refuse,
+    Salvage,
 }
 
 /// Adds a node and returns it once it is Ready. A node that does not become Ready is removed again.
@@ -56,7 +64,11 @@ pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str, operator: &
 /// Removes an agent if it exists and the cluster autoscaler added it.
 pub(super) fn remove_autoscaled(cluster: &str, name: &str, operator: &'static dyn Operator) -> Result<()> {
     let change = Change::begin(cluster, operator)?;
-    change.spec.node(name).filter(|_| change.spec.autoscaled.contains(name)).map_or(Ok(()), |node| change.remove(&node))
+    change
+        .spec
+        .node(name)
+        .filter(|_| change.spec.autoscaled.contains(name))
+        .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse).map(drop))
 }
 
 fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&str>) -> Result<Node> {
@@ -66,8 +78,8 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
     provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
     change.spec = spec;
     let Err(error) = change.admit(&node, &server, token) else { return Ok(node) };
-    Err(match change.remove(&node) {
-        Ok(()) => error.context(format!("{} was not added", node.name)),
+    Err(match change.remove(&node, Volumes::Refuse) {
+        Ok(_) => error.context(format!("{} was not added", node.name)),
         Err(cleanup) => {
             anyhow!("{error:#}\n{0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`", node.name)
         }
@@ -75,9 +87,24 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
 }
 
 /// Shuts a node down and deletes it with its files. If it is interrupted, running it again finishes the removal.
-pub fn remove(cluster: &str, node: &str, operator: &'static dyn Operator) -> Result<()> {
+/// Returns a line for each volume that it held, and for its backups.
+pub fn remove(cluster: &str, node: &str, operator: &'static dyn Operator) -> Result<Vec<String>> {
     let change = Change::begin(cluster, operator)?;
-    change.remove(&change.spec.find_node(node)?)
+    change.remove(&change.spec.find_node(node)?, Volumes::Salvage)
+}
+
+/// Gives a node a token if its state was deleted, so that it can join again.
+pub fn readmit(cluster: &str, node: &str, operator: &'static dyn Operator) -> Result<()> {
+    let paths = Paths::new(cluster)?;
+    let spec = provision::read_spec(&paths)?;
+    let node = spec.find_node(node)?;
+    if !join::without_token(&paths, &spec, node.role).contains(&node) {
+        return Ok(());
+    }
+    let change = Change::begin(cluster, operator)?;
+    let server = change.ready_server(&node)?;
+    join::assign_names(&paths, &spec, &server, operator)?;
+    join::issue_token(&paths, &server, vec![node], operator)
 }
 
 impl Change {
@@ -110,13 +137,21 @@ impl Change {
             waiter.servers(&nodes)?;
         }
         waiter.nodes(&nodes)?;
+        join::delete_tokens(&self.paths, server, &nodes, self.operator)?;
         addons::label_nodes(&self.paths, &self.spec)
     }
 
-    fn remove(&self, node: &Node) -> Result<()> {
+    fn remove(&self, node: &Node, policy: Volumes) -> Result<Vec<String>> {
         let Self { paths, operator, lock, .. } = self;
         let (operator, remaining) = (*operator, self.spec.without_node(node)?);
         let kubeconfig = paths.admin_kubeconfig(&self.ready_server(node)?.name);
+        let (name, admin) = (node.name.clone(), kubeconfig.clone());
+        let volumes = link::inside(&paths.link(), async move |_| operator.volumes_on(&admin, &name).await)?;
+        if policy == Volumes::Refuse
+            && let Some(volume) = volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))
+        {
+            bail!("it holds {volume}");
+        }
         if node.role == Role::Server {
             self.wait_until_agents_know(&remaining)?;
             let (kubeconfig, node) = (kubeconfig.clone(), node.clone());
@@ -128,8 +163,10 @@ impl Change {
         let name = node.name.clone();
         let released = link::inside(&paths.link(), async move |_| operator.release_name(&kubeconfig, &name).await);
         released.with_context(|| format!("{} is stopped, but its Node was not deleted; run the command again", node.name))?;
+        let mut report = salvage::volumes(paths, &node.name, &volumes)?;
+        report.extend(salvage::backups(paths, &node.name)?.map(|kept| format!("its backups are kept in {}", kept.display())));
         provision::remove_node(paths, &remaining, lock)?;
-        self.remove_files(node)
+        self.remove_files(node).map(|()| report)
     }
 
     /// An agent that knows only the server that is being removed would lose the cluster until its next start.

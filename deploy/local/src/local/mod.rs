@@ -12,7 +12,7 @@
 //! the cluster autoscaler ([`autoscaling`]).
 //!
 //! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. [`upgrade`] replaces the
-//! processes of another build. [`status`] collects a cluster's state and [`diagnosis`] reports its problems. [`down`] finds and
+//! processes of another build. [`processes`] observes the nodes from the host, and [`restore`] installs a backup. [`down`] finds and
 //! removes everything by the cluster's name.
 
 pub mod addons;
@@ -21,7 +21,6 @@ pub mod cgroup;
 pub mod chaos;
 pub mod containerd;
 mod crash_loop;
-pub mod diagnosis;
 pub mod down;
 pub mod egress;
 pub mod faults;
@@ -39,9 +38,11 @@ pub mod node_init;
 mod node_root;
 pub mod paths;
 pub mod preflight;
+pub mod processes;
 pub mod provision;
 mod readiness;
-pub mod status;
+pub mod restore;
+mod salvage;
 pub mod supervisor;
 mod systemd;
 pub mod up;

@@ -67,8 +67,36 @@ impl Paths {
 
     /// All that a cluster keeps in its folder, each before what it was made from.
     #[must_use]
-    pub fn parts(&self) -> [PathBuf; 7] {
-        [self.nodes(), self.layers(), self.pki(), self.made_places(), self.supervisor_log(), self.supervisor_lock(), self.spec()]
+    pub fn parts(&self) -> [PathBuf; 9] {
+        [
+            self.nodes(),
+            self.kept(),
+            self.synced_encryption(),
+            self.layers(),
+            self.pki(),
+            self.made_places(),
+            self.supervisor_log(),
+            self.supervisor_lock(),
+            self.spec(),
+        ]
+    }
+
+    /// The volumes of removed nodes, and the servers' data from before a restore.
+    #[must_use]
+    pub fn kept(&self) -> PathBuf {
+        self.root.join("kept")
+    }
+
+    /// The backups of removed servers. It is outside the cluster's directory, under a name that no cluster can have.
+    #[must_use]
+    pub fn kept_backups(&self) -> PathBuf {
+        self.root.with_file_name(format!("{}_backups", self.name))
+    }
+
+    /// The encryption configuration that `pki` and the servers last had in common.
+    #[must_use]
+    pub fn synced_encryption(&self) -> PathBuf {
+        self.root.join("synced-encryption.yaml")
     }
 
     /// File that is locked while the cluster is started or removed.

@@ -1,5 +1,6 @@
 //! Writes a cluster's spec, keys and settings to its directory, reusing those that already exist.
 
+pub(super) mod encryption;
 mod explicit;
 pub mod inputs;
 mod joined;
@@ -12,7 +13,7 @@ use std::{fs, io::ErrorKind, path::Path};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use self::keys::{ENCRYPTION, Keys};
+use self::keys::Keys;
 pub(super) use self::registries::FILE as REGISTRIES_FILE;
 pub use self::registries::RegistrySources;
 use super::{egress, join, lock::Lock, paths::Paths};
@@ -37,19 +38,14 @@ pub fn read_spec(paths: &Paths) -> Result<ClusterSpec> {
 /// Writes everything that the nodes of `spec` need, and returns the administrator's certificate and the CA's. Without
 /// `registries` the nodes keep their registry settings. Existing keys are kept; the lock prevents two callers from each
 /// generating some of them.
-pub fn provision(
-    paths: &Paths,
-    spec: &ClusterSpec,
-    registries: Option<&RegistrySources>,
-    _held: &Lock,
-) -> Result<(Pair, String)> {
+pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, held: &Lock) -> Result<(Pair, String)> {
     if let Some(stored) = inputs::stored_spec(paths)? {
         inputs::check_existing(paths, &stored, spec)?;
         ensure!(stored.nodes() == spec.nodes(), "a node was added or removed meanwhile; run `kontiki up` again");
     } else {
         remove_leftovers(paths, spec)?;
     }
-    let keys = Keys::read_or_generate(&paths.pki())?;
+    let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes() {
         provision_node(paths, spec, &node, join::entry_server(paths, spec, &node).as_ref(), &keys)?;
         registries::provision(paths, &node.name, registries)?;
@@ -58,9 +54,16 @@ pub fn provision(
     Ok((keys.administrator, keys.cluster.certificate().to_owned()))
 }
 
+fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
+    encryption::recover(paths)?;
+    let keys = Keys::read_or_generate(&paths.pki())?;
+    encryption::distribute(paths, spec, &keys.encryption, held)?;
+    Ok(keys)
+}
+
 /// Writes the files of a new `node` of `spec`, which joins through `server`, and then the spec.
 pub(super) fn add_node(paths: &Paths, spec: &ClusterSpec, node: &Node, server: &Node, held: &Lock) -> Result<()> {
-    let keys = Keys::read_or_generate(&paths.pki())?;
+    let keys = sync_keys(paths, spec, held)?;
     provision_node(paths, spec, node, Some(server), &keys)?;
     let sibling = spec.nodes().into_iter().find(|other| other.role == node.role && other != node);
     registries::copy(&paths.node_etc(&sibling.as_ref().unwrap_or(server).name), &paths.node_etc(&node.name))?;
@@ -73,8 +76,8 @@ pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Res
 }
 
 /// Rewrites the files that name other nodes, which a node reads at its next start, and then the spec.
-fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, _held: &Lock) -> Result<()> {
-    let keys = Keys::read_or_generate(&paths.pki())?;
+fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
+    let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes().iter().filter(|node| Some(*node) != except) {
         provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;
     }
@@ -113,7 +116,9 @@ fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<
     write_yaml(&etc.join("agent.yaml"), &settings::agent(paths, spec, node, identity.agent))?;
     let Some(server) = identity.server else { return Ok(()) };
     create_audit_directory(paths, spec, node)?;
-    write_atomically(&etc.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
+    if spec.formation == Formation::Explicit {
+        write_atomically(&encryption::file(paths, spec, node), keys.encryption.as_bytes(), SECRET)?;
+    }
     write_yaml(&etc.join("server.yaml"), &settings::server(paths, spec, node, server))
 }
 

@@ -161,6 +161,7 @@ async fn supervise(name: &str, operator: &'static dyn Operator, cancel: Cancella
 /// Runs the nodes of the spec until `cancel`, and publishes the changes that `kontiki node add|remove` makes to it.
 async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+    let mut has_failed = false;
     loop {
         tasks.retain(|_, task| !task.is_finished());
         let nodes = current.borrow().nodes();
@@ -171,6 +172,12 @@ async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: 
             break;
         }
         if let Ok(spec) = provision::read_spec(paths) {
+            let failure = provision::encryption::collect(paths, &spec).err();
+            if !std::mem::replace(&mut has_failed, failure.is_some())
+                && let Some(error) = failure
+            {
+                tracing::error!("cannot copy the rotated encryption key: {error:#}");
+            }
             current.send_if_modified(|before| std::mem::replace(before, spec) != *before);
         }
     }

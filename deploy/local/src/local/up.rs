@@ -32,7 +32,7 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, operator: &
     let is_new = !paths.root().exists();
     let began = Instant::now();
     let (administrator, authority) = start(&paths, spec, registries)?;
-    let summary = match wait(&paths, spec, operator, began) {
+    let summary = match wait(&paths, spec, operator, began, is_new) {
         Ok(summary) => summary,
         // It holds no data yet, and its supervisor would keep the settings that made it fail.
         Err(error) if is_new && crash_loop::check(&paths, &spec.nodes()).is_err() => {
@@ -54,7 +54,7 @@ pub fn run(spec: &ClusterSpec, registries: Option<&RegistrySources>, operator: &
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
-fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, began: Instant) -> Result<Vec<String>> {
+fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, began: Instant, is_new: bool) -> Result<Vec<String>> {
     let (nodes, servers) = (spec.nodes(), spec.server_nodes());
     let waiter = Waiter::new(paths, spec, nodes.clone())?;
     let admit = |role| {
@@ -64,6 +64,11 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
     admit(Role::Server)?;
     waiter.servers(&servers)?;
     let servers_after = began.elapsed();
+    if !is_new {
+        // Another `kontiki up` may be doing the same.
+        let _lock = lock::take(paths)?;
+        join::assign_names(paths, spec, &waiter.any_server(&servers)?, operator).context("record the agents' names")?;
+    }
     // Agents join last, so that they know all servers from the start.
     admit(Role::Agent)?;
     waiter.nodes(&nodes)?;
@@ -73,6 +78,9 @@ fn wait(paths: &Paths, spec: &ClusterSpec, operator: &'static dyn Operator, bega
         waiter.nodes(&nodes)
     })?;
     addons::apply(paths, spec)?;
+    if nodes.iter().all(|node| join::has_joined(paths, node)) {
+        join::delete_tokens(paths, &waiter.any_server(&servers)?, &nodes, operator)?;
+    }
     let state = if spec.settings.disable_default_cni { "registered" } else { "Ready" };
     let mut summary = vec![
         format!("{} servers ready after {:.1} s", servers.len(), servers_after.as_secs_f32()),

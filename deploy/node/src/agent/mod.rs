@@ -1,6 +1,7 @@
 //! A worker node: the kubelet, the service proxy, DNS and pod routes in one process.
 
 mod certificate_rotation;
+pub(crate) mod conditions;
 mod hooks;
 mod options;
 mod processes;
@@ -26,7 +27,7 @@ use kontiki_kubelet::{
     network::{addresses::PodRange, load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
     runtime::embedded,
 };
-use kontiki_proxy::policies::Policies;
+use kontiki_proxy::{failures::Failures, policies::Policies};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +39,8 @@ use crate::{
     files::{self, read_text},
 };
 
+/// Annotation of a Node whose agent joined with a token, and therefore needs its record to renew its certificate.
+pub(crate) const JOINED_ANNOTATION: &str = "kontiki.io/joined";
 /// The kubelet's local health check port.
 pub(crate) const HEALTH_PORT: u16 = 10248;
 /// Lists the upstream nameservers of systemd-resolved.
@@ -49,7 +52,7 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 pub async fn run(options: Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
     warn_if_rotation_is_ignored(&options, false);
     let transport = connect(&options)?;
-    run_with(options, transport, cancel, machine_stops).await
+    run_with(options, transport, None, cancel, machine_stops).await
 }
 
 /// The agent's connection to the API servers. Its holder can change the list of servers.
@@ -63,9 +66,11 @@ pub(crate) fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
     Ok(Arc::new(HttpsTransport::new(config).context("create the API client")?))
 }
 
+/// `renewal` has the last error of an agent that renews its own certificate.
 pub(crate) async fn run_with(
     options: Options,
     transport: Arc<HttpsTransport>,
+    renewal: Option<watch::Receiver<Option<String>>>,
     cancel: CancellationToken,
     machine_stops: CancellationToken,
 ) -> Result<()> {
@@ -90,6 +95,10 @@ pub(crate) async fn run_with(
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
     let policies = (!options.disabled.network_policy)
         .then(|| Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel));
+    let annotations = renewal.iter().map(|_| (JOINED_ANNOTATION.to_owned(), "true".to_owned())).collect();
+    let (failures, directories) = (Failures::default(), [options.data_dir.clone(), options.log_dir.clone()]);
+    let reporter = conditions::Reporter { network: failures.clone(), renewal, directories };
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(reporter.run(client.clone(), options.node_name.clone())));
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
         runtime: runtime.containers,
@@ -98,6 +107,7 @@ pub(crate) async fn run_with(
         node_name: options.node_name.clone(),
         node_ips: options.node_ips.clone(),
         labels: options.labels,
+        annotations,
         taints: options.taints,
         root: kontiki_kubelet::root_dir::mount_at_default_path(&options.data_dir.join("kubelet")),
         logs: options.log_dir,
@@ -128,6 +138,7 @@ pub(crate) async fn run_with(
         dns_state_file: options.data_dir.join("dns.json"),
         loopback_load_balancers: options.loopback_load_balancers.map(LoopbackRange::cidr),
         policies,
+        failures,
     };
     if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
         tokio::spawn(range.route_from_node(*address));

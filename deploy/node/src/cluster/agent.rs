@@ -4,7 +4,10 @@ use std::{
     fs::File,
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -24,6 +27,7 @@ use super::{
     join_client::{self, CallError, Join, ServerUrl},
     machine,
     protocol::{self, Info, Issued, NodeIdentity, Role},
+    routes::is_listening,
     settings::{Requested, Settings},
     sleep_with_jitter,
     state::{self, Phase, State, StateFile},
@@ -101,6 +105,8 @@ pub struct Enrolled {
     /// The addresses that the machine has now, which the certificate may lack.
     addresses: Vec<IpAddr>,
     _lock: File,
+    /// Whether the `--join` URL was last found to lead to the current epoch while no voter could be reached directly.
+    needs_join_url: AtomicBool,
 }
 
 /// Joins the cluster at the first start. A later start contacts no server.
@@ -124,7 +130,14 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         }
         None => join(&options, &pki, machine::name(options.name.as_deref())?, &addresses).await?,
     };
-    Ok(Enrolled { state: StateFile::save(&options.data_dir, state)?, options, pki, addresses, _lock: lock })
+    Ok(Enrolled {
+        state: StateFile::save(&options.data_dir, state)?,
+        options,
+        pki,
+        addresses,
+        _lock: lock,
+        needs_join_url: AtomicBool::new(false),
+    })
 }
 
 /// A request for a certificate, and the private key for it.
@@ -154,13 +167,15 @@ impl Enrolled {
     }
 
     /// The known servers, then the one on the command line, which may be a load balancer.
+    /// After a reset or a restore it may also lead to a former server, so it is used only as a verified last resort.
     fn servers(&self) -> Vec<ServerUrl> {
         let state = self.state.get();
         let mut servers: Vec<_> = state.servers.iter().map(|address| ServerUrl::new(*address, state.settings.api_port)).collect();
         // Each agent starts at another server, which spreads their connections.
         let first = state.name.bytes().map(usize::from).sum::<usize>().checked_rem(servers.len());
         servers.rotate_left(first.unwrap_or(0));
-        if !servers.contains(&self.options.join.server) {
+        let is_usable = state.epoch == 0 || servers.is_empty() || self.needs_join_url.load(Ordering::Relaxed);
+        if is_usable && !servers.contains(&self.options.join.server) {
             servers.push(self.options.join.server.clone());
         }
         servers
@@ -176,10 +191,11 @@ impl Enrolled {
         let transport = agent::connect(&options)?;
         let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
         let (rotation_sender, rotation) = watch::channel(None);
+        let (renewal_sender, renewal) = watch::channel(None);
         tokio::select! {
-            result = agent::run_with(options, Arc::clone(&transport), cancel, machine_stops) => result,
+            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), cancel, machine_stops) => result,
             () = self.follow_cluster(transport, rotation_sender) => Ok(()),
-            () = self.keep_certificate_current(rotation) => Ok(()),
+            () = self.keep_certificate_current(rotation, renewal_sender) => Ok(()),
         }
     }
 
@@ -188,37 +204,67 @@ impl Enrolled {
         loop {
             let poll = async {
                 let response = client.request(http::Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?;
-                let info: Info = serde_json::from_slice(&response)?;
-                ensure!(info.epoch >= self.state.get().epoch && !info.servers.is_empty(), "the server's member list is outdated");
-                self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
-                rotation.send_replace(info.rotation);
-                Ok(transport.set_servers(&self.server_urls())?)
+                self.adopt(serde_json::from_slice(&response)?, &rotation)
             };
             // The kubelet reports an unreachable API.
-            poll.await.unwrap_or_else(|error: anyhow::Error| tracing::debug!("cannot update the list of servers: {error:#}"));
+            let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
+            if self.state.get().epoch > 0 && (polled.is_err() || self.needs_join_url.load(Ordering::Relaxed)) {
+                self.needs_join_url.store(self.check_join_url(&rotation).await.unwrap_or(false), Ordering::Relaxed);
+            }
+            if let Err(error) = transport.set_servers(&self.server_urls()) {
+                tracing::warn!("cannot update the list of servers: {error}");
+            }
             sleep_with_jitter(POLL_INTERVAL).await;
         }
     }
 
-    async fn keep_certificate_current(&self, mut rotation: watch::Receiver<Option<String>>) {
+    /// Saves what a server reports, unless it belongs to an older epoch.
+    fn adopt(&self, info: Info, rotation: &watch::Sender<Option<String>>) -> Result<()> {
+        let is_current = info.epoch >= self.state.get().epoch;
+        if !is_current {
+            tracing::warn!(servers = ?info.servers, "refusing a server that belongs to the cluster from before a reset or restore");
+        }
+        ensure!(is_current && !info.servers.is_empty(), "the server's member list is outdated");
+        self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
+        rotation.send_replace(info.rotation);
+        Ok(())
+    }
+
+    /// Learns the voters from the `--join` URL, and returns whether it is the only route to them.
+    async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
+        let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
+        self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;
+        let state = self.state.get();
+        let probes = state.servers.iter().map(|server| is_listening((*server, state.settings.api_port).into()));
+        Ok(!futures::future::join_all(probes).await.contains(&true))
+    }
+
+    async fn keep_certificate_current(
+        &self,
+        mut rotation: watch::Receiver<Option<String>>,
+        failure: watch::Sender<Option<String>>,
+    ) {
         let mut interval = RENEWAL_INTERVAL;
         loop {
             let state = self.state.get();
             // A server that lags may report an older rotation, so each report causes one renewal at most.
             let is_rotated = rotation.has_changed().unwrap_or(false)
                 && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
-            if is_rotated || self.is_due() || state.addresses != self.addresses {
-                interval = match self.renew(state.name).await {
-                    Ok(()) if self.is_due() => {
-                        tracing::warn!("the new certificate is already due for renewal; check this machine's clock");
-                        CLOCK_BACKOFF
-                    }
-                    Ok(()) => RENEWAL_INTERVAL,
-                    Err(error) => {
-                        tracing::warn!("cannot renew the node's certificate: {error:#}");
-                        RENEWAL_BACKOFF_MAX.min(interval * 2)
-                    }
+            let has_failed = failure.borrow().is_some();
+            if is_rotated || has_failed || self.is_due() || state.addresses != self.addresses {
+                let (next, error) = match self.renew(state.name).await {
+                    Ok(()) if self.is_due() => (
+                        CLOCK_BACKOFF,
+                        Some("the new certificate is already due for renewal; check this machine's clock".to_owned()),
+                    ),
+                    Ok(()) => (RENEWAL_INTERVAL, None),
+                    Err(error) => (RENEWAL_BACKOFF_MAX.min(interval * 2), Some(format!("{error:#}"))),
                 };
+                if let Some(error) = &error {
+                    tracing::warn!("cannot renew the node's certificate: {error}");
+                }
+                failure.send_replace(error);
+                interval = next;
             }
             sleep_with_jitter(interval).await;
         }

@@ -97,6 +97,8 @@ pub(super) enum CallError {
     /// The server denied the request, and says why.
     #[error("{0}")]
     Refused(String),
+    #[error("TLS handshake: {0}")]
+    Untrusted(String),
     #[error("{0}")]
     Failed(String),
 }
@@ -218,7 +220,7 @@ async fn exchange(
             )) => {
                 failed(&format!("the server's certificate is not valid for {0}; start it with --tls-san {0}", server.bare_host()))
             }
-            Some(error) => failed(&format!("TLS handshake: {error}")),
+            Some(error) => CallError::Untrusted(error.to_string()),
             None => broken(&error),
         }
     })?;

@@ -3,7 +3,7 @@
 //! The first [`server`] creates the cluster's keys. Other servers and [`agent`]s present a [`token`] to the `routes` that every
 //! server adds to its API port. An agent receives a node certificate; a server receives the keys and signs its own certificates.
 //! Each machine keeps what it learned in its `state` file, and the cluster keeps its `records` in Secrets. [`operator`] holds the
-//! commands that act on a running cluster.
+//! commands that act on a running cluster, and [`status`] diagnoses it.
 
 mod admission;
 pub mod agent;
@@ -21,12 +21,14 @@ mod routes;
 pub mod server;
 pub mod settings;
 pub(crate) mod state;
+pub mod status;
 mod tasks;
 pub mod token;
+mod vip_holder;
 
 use std::time::Duration;
 
 /// Sleeps for between three and five quarters of `interval`, so that machines that started together do not poll together.
-async fn sleep_with_jitter(interval: Duration) {
+pub(crate) async fn sleep_with_jitter(interval: Duration) {
     tokio::time::sleep(interval.mul_f64(rand::random_range(0.75..1.25))).await;
 }

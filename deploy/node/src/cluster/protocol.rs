@@ -24,7 +24,8 @@ pub const RENEW: &str = "/kontiki/v1/renew";
 pub const MEMBERS: &str = "/kontiki/v1/members";
 /// `GET`: the latest [`KeyRotation`]. `POST`: starts one unless one is in progress, and returns it.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
-/// `GET`: a [`backup::Listing`] for each server, or with `?local=true` for this one. `POST`: a [`backup::Ticket`].
+/// `GET`: a [`backup::Listing`] for each server, or with `?local=true` for this one. `POST`: a [`backup::Ticket`]
+/// of this server, or of `?server=NAME`.
 pub const BACKUPS: &str = "/kontiki/v1/backups";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
@@ -205,6 +206,8 @@ pub struct ServerStatus {
     pub revision: i64,
     /// The state of its backups.
     pub backups: Option<backup::Status>,
+    /// Describes its disk if that is nearly full.
+    pub full_disk: Option<String>,
     /// Failures of its background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
 }

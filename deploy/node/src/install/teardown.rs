@@ -74,6 +74,9 @@ async fn remove(layout: &Layout, purge: bool, progress: Progress) -> Result<Unin
         remove_kubeconfig(layout)?;
     }
     let kept = if purge {
+        for volume in list(&layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES))? {
+            progress(&format!("Deleting volume {}...", file_name(&volume)));
+        }
         purge::run(layout)?
     } else {
         [Some(layout.data_dir.clone()), layout.store_dir.clone(), Some(config::path(layout.role))].into_iter().flatten().collect()

@@ -77,7 +77,10 @@ impl Cri {
         let sandbox_image = self.info().ok().and_then(|info| spec(info.sandbox_image.as_deref()?));
         let names = || image.repo_tags.iter().chain(&image.repo_digests);
         Image {
-            pinned: image.pinned || sandbox_image.is_some_and(|sandbox| names().any(|name| *name == sandbox.image)),
+            // Only `kontiki image import` gives an image its ID as a digest.
+            pinned: image.pinned
+                || image.repo_digests.iter().any(|name| name.split_once('@').is_some_and(|(_, digest)| digest == image.id))
+                || sandbox_image.is_some_and(|sandbox| names().any(|name| *name == sandbox.image)),
             id: image.id,
             repo_tags: image.repo_tags,
             repo_digests: image.repo_digests,

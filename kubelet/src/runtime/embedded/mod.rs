@@ -169,7 +169,7 @@ fn image(record: &ImageRecord) -> Image {
         repo_digests: record.digests.clone(),
         size: record.size,
         user: record.config.user.clone(),
-        pinned: false,
+        pinned: record.is_pinned(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 mod features;
 mod tls;
-mod tuning;
+pub(super) mod tuning;
 mod urls;
 
 use std::path::PathBuf;

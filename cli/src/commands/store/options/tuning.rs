@@ -7,7 +7,7 @@ use kontiki_store::{AutoCompaction, Options};
 use crate::flags::Settings;
 
 /// etcd's default quota.
-pub(super) const QUOTA_BYTES: u64 = 2 << 30;
+pub const QUOTA_BYTES: u64 = 2 << 30;
 /// Nobody asks for a snapshot that often who does not want to see members that need one.
 const FEW_REQUESTS: u64 = 1000;
 
@@ -85,27 +85,44 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, mistakes: &mut
     options.pre_vote = settings.is_on("pre-vote");
 }
 
-/// etcd's timeout T becomes T/3 to T/2, since a campaign begins only after the leader's lease is over too.
-pub(super) fn elections(settings: &Settings, options: &mut Options, mistakes: &mut Vec<String>) {
+pub(super) fn elections(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
     let milliseconds = |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
-    let (heartbeat, election) = (milliseconds("heartbeat-interval"), milliseconds("election-timeout"));
-    if heartbeat.is_zero() || election.is_zero() {
-        mistakes.push("--heartbeat-interval and --election-timeout must be >0".to_owned());
+    match Timing::new(milliseconds("heartbeat-interval"), milliseconds("election-timeout")) {
+        Ok(timing) if settings.is_given("heartbeat-interval") || settings.is_given("election-timeout") => timing.apply(options),
+        // The store's own defaults are shorter than etcd's.
+        Ok(_) => {}
+        Err(found) => errors.extend(found),
     }
-    if election < heartbeat * 5 {
-        let (election, heartbeat) = (election.as_millis(), heartbeat.as_millis());
-        mistakes.push(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
-        ));
+}
+
+/// Valid values of `--heartbeat-interval` and `--election-timeout`.
+pub struct Timing {
+    heartbeat: Duration,
+    election: Duration,
+}
+
+impl Timing {
+    pub fn new(heartbeat: Duration, election: Duration) -> Result<Self, Vec<String>> {
+        let mut errors = Vec::new();
+        if heartbeat.is_zero() || election.is_zero() {
+            errors.push("--heartbeat-interval and --election-timeout must be >0".to_owned());
+        }
+        if election < heartbeat * 5 {
+            let (election, heartbeat) = (election.as_millis(), heartbeat.as_millis());
+            errors.push(format!(
+                "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+            ));
+        }
+        if election > Duration::from_secs(50) {
+            errors.push("--election-timeout is too long, and should be set less than 50000ms".to_owned());
+        }
+        if errors.is_empty() { Ok(Self { heartbeat, election }) } else { Err(errors) }
     }
-    if election > Duration::from_secs(50) {
-        mistakes.push("--election-timeout is too long, and should be set less than 50000ms".to_owned());
+
+    /// etcd's timeout T becomes T/3 to T/2, since a campaign begins only after the leader's lease is over too.
+    pub fn apply(&self, options: &mut Options) {
+        options.election = (self.election / 3, self.election / 2);
+        // Several heartbeats have to fit.
+        options.heartbeat = self.heartbeat.min(self.election / 9);
     }
-    if !settings.is_given("heartbeat-interval") && !settings.is_given("election-timeout") {
-        // The store's own defaults, which are quicker than etcd's.
-        return;
-    }
-    options.election = (election / 3, election / 2);
-    // Several heartbeats have to fit.
-    options.heartbeat = heartbeat.min(election / 9);
 }

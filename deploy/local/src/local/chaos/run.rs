@@ -20,14 +20,13 @@ use tokio_util::sync::CancellationToken;
 use super::{
     load::Load,
     scenario::{SCENARIOS, Scenario, Step, schedule},
-    timeline,
+    timeline::{self, Observed},
 };
 use crate::{
     local::{
-        diagnosis::{self, Observed},
         faults::{self, Action},
         paths::Paths,
-        provision, status,
+        provision,
     },
     pki::Pair,
     spec::ClusterSpec,
@@ -48,6 +47,10 @@ const EMPTIED: Duration = Duration::from_secs(120);
 
 /// What to do.
 pub struct Options {
+    /// Observes the cluster of a name.
+    pub observe: fn(&str) -> Result<Observed>,
+    /// Whether `kontiki status` finds no problem in the cluster of a name.
+    pub is_healthy: fn(&str) -> Result<bool>,
     /// Name of the cluster.
     pub cluster: String,
     /// Name of the scenario.
@@ -62,6 +65,7 @@ pub struct Options {
 struct Run<'a> {
     cluster: &'a str,
     load: Load,
+    observe: fn(&str) -> Result<Observed>,
     before: Observed,
     last: Observed,
     is_silent: bool,
@@ -76,10 +80,10 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
     };
     let paths = Paths::new(&options.cluster)?;
-    let before = status::observe(&options.cluster)?;
+    let before = (options.observe)(&options.cluster)?;
     let spec = provision::read_spec(&paths)?;
     ensure!(
-        diagnosis::diagnose(&before).healthy,
+        (options.is_healthy)(&options.cluster)?,
         "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
         options.cluster,
         options.cluster
@@ -88,7 +92,8 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
-    let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
+    let mut run =
+        Run { cluster: &options.cluster, observe: options.observe, load, before, last, is_silent: false, passed: true, cancel };
     run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
     let done = run.steps(scenario, &spec, options.seed).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
@@ -192,7 +197,7 @@ impl Run<'_> {
     /// Looks once and tells what is different. Whether the cluster is as before.
     fn poll(&mut self) -> bool {
         // A node that is just being started may hide what is to be seen; the next look tells.
-        let Ok(now) = status::observe(self.cluster) else { return false };
+        let Ok(now) = (self.observe)(self.cluster) else { return false };
         for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
         }

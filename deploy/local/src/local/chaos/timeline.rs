@@ -4,9 +4,29 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::load::{ProbeResults, Write};
 use crate::{
-    local::diagnosis::{ApiState, Observed, Process},
+    local::processes::{Process, Processes},
     spec::Role,
 };
+
+/// The state of a cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct Observed {
+    /// The nodes' processes.
+    pub host: Processes,
+    /// Absent if no server responds.
+    pub api: Option<ApiState>,
+}
+
+/// What the API reports.
+#[derive(Clone, Debug)]
+pub struct ApiState {
+    /// The name of each Node, and whether it is Ready.
+    pub nodes: Vec<(String, bool)>,
+    /// Pods that have not terminated and are not Ready.
+    pub unready: usize,
+    /// Pods that `kontiki status` reports.
+    pub failing: usize,
+}
 
 const fn describe(process: Process) -> &'static str {
     match process {
@@ -21,8 +41,8 @@ const fn describe(process: Process) -> &'static str {
 #[must_use]
 pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
     let mut lines = Vec::new();
-    for one in &now.nodes {
-        let Some(old) = before.nodes.iter().find(|old| old.node.name == one.node.name) else { continue };
+    for one in &now.host.nodes {
+        let Some(old) = before.host.nodes.iter().find(|old| old.node.name == one.node.name) else { continue };
         let name = &one.node.name;
         if one.process != old.process {
             lines.push(format!("{name} {}", describe(one.process)));
@@ -42,10 +62,10 @@ pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
 
 fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
     let mut lines = Vec::new();
-    for node in &now.nodes {
-        let was_ready = before.nodes.iter().any(|old| old.name == node.name && old.ready);
-        if node.ready != was_ready {
-            lines.push(format!("{} is {}", node.name, if node.ready { "Ready again" } else { "NotReady" }));
+    for (name, is_ready) in &now.nodes {
+        let was_ready = before.nodes.contains(&(name.clone(), true));
+        if *is_ready != was_ready {
+            lines.push(format!("{name} is {}", if *is_ready { "Ready again" } else { "NotReady" }));
         }
     }
     if now.unready != before.unready {
@@ -61,11 +81,11 @@ fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
 /// Whether a cluster is as it was before the trouble, pods included.
 #[must_use]
 pub fn has_recovered(before: &Observed, now: &Observed) -> bool {
-    let runs = now.nodes.iter().all(|one| one.process == Process::Running && (one.api_ready || one.node.role == Role::Agent));
+    let runs =
+        now.host.nodes.iter().all(|one| one.process == Process::Running && (one.api_ready || one.node.role == Role::Agent));
     let (Some(was), Some(api)) = (&before.api, &now.api) else { return false };
-    let is_ready = |name: &str| api.nodes.iter().any(|node| node.name == name && node.ready);
-    let all_ready = was.nodes.iter().all(|node| is_ready(&node.name));
-    runs && now.supervised && all_ready && api.unready <= was.unready && api.problems.len() <= was.problems.len()
+    let all_ready = was.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
+    runs && now.host.supervised && all_ready && api.unready <= was.unready && api.failing <= was.failing
 }
 
 /// The longest time between two acknowledgements from `began` to `ended`.
@@ -99,10 +119,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::{
-        local::diagnosis::{NodeState, ObservedNode, PodProblem},
-        spec::Node,
-    };
+    use crate::{local::processes::ObservedNode, spec::Node};
 
     fn well() -> Observed {
         let seen = |name: &str, role| ObservedNode {
@@ -112,9 +129,9 @@ mod tests {
             cannot_decrypt: false,
         };
         let nodes = vec![seen("server-1", Role::Server), seen("agent-1", Role::Agent)];
-        let ready = |name: &str| NodeState { name: name.into(), ready: true, ..NodeState::default() };
-        let api = ApiState { nodes: vec![ready("server-1"), ready("agent-1")], running: 3, unready: 0, problems: vec![] };
-        Observed { name: "dev".into(), supervised: true, nodes, api: Some(api) }
+        let ready = |name: &str| (name.to_owned(), true);
+        let api = ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
+        Observed { host: Processes { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
     }
 
     fn check(spoil: impl Fn(&mut Observed), lines: &[&str]) {
@@ -127,14 +144,14 @@ mod tests {
     #[test]
     fn each_difference_is_told_and_keeps_the_cluster_from_being_well() {
         assert!(has_recovered(&well(), &well()) && changes(&well(), &well()).is_empty());
-        check(|now| now.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
-        check(|now| now.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
+        check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
+        check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
         check(|now| now.api = None, &["the API is unavailable"]);
-        check(|now| now.supervised = false, &[]);
+        check(|now| now.host.supervised = false, &[]);
         let api = |change: fn(&mut ApiState)| move |now: &mut Observed| now.api.iter_mut().for_each(change);
-        check(api(|api| api.nodes[1].ready = false), &["agent-1 is NotReady"]);
+        check(api(|api| api.nodes[1].1 = false), &["agent-1 is NotReady"]);
         check(api(|api| api.unready = 2), &["2 pods are not ready"]);
-        check(api(|api| api.problems.push(PodProblem::default())), &[]);
+        check(api(|api| api.failing = 1), &[]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `kontiki image import` for nodes that run containerd.
+//! `kontiki image` for nodes that run containerd.
 //!
 //! The cluster keeps the archive of each imported image, so that nodes that are stopped or added later load it when they start.
 //! An archive is named `TIME-KEY.tar`: archives are loaded in the order of their names, and replace older ones with the same key.
@@ -103,9 +103,46 @@ fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
         ensure!(started.elapsed() < START_TIMEOUT, "containerd has not started; see `kontiki logs {node} --part containerd`");
         std::thread::sleep(POLL);
     }
+    ctr(paths, socket, "import", &[directory(paths).join(name)])?;
+    fs::write(markers.join(name), "").with_context(|| format!("write to {}", markers.display()))
+}
+
+fn ctr(paths: &Paths, socket: &str, verb: &str, arguments: &[impl AsRef<std::ffi::OsStr>]) -> Result<()> {
     let mut ctr = Command::new(Programs::read(paths)?.ctr);
-    ctr.args(["--address", socket, "--namespace", "k8s.io", "images", "import"]).arg(directory(paths).join(name));
+    ctr.args(["--address", socket, "--namespace", "k8s.io", "images", verb]).args(arguments);
     let output = ctr.stdin(Stdio::null()).output().context("run ctr")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    fs::write(markers.join(name), "").with_context(|| format!("write to {}", markers.display()))
+    Ok(())
+}
+
+/// Each imported image with its archive, newest first. A tag belongs to the newest image that has it.
+fn imported(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
+    let mut images = Vec::<(PathBuf, ImageRecord)>::new();
+    for name in archives(paths)?.iter().rev().filter(|name| *name != super::pause::ARCHIVE) {
+        let path = directory(paths).join(name);
+        for mut image in Import::inspect(&path).with_context(|| format!("read {}", path.display()))? {
+            image.size = path.metadata()?.len();
+            image.tags.retain(|tag| !images.iter().any(|(_, newer)| newer.tags.contains(tag)));
+            images.push((path.clone(), image));
+        }
+    }
+    Ok(images)
+}
+
+/// The imported images, with the sizes of their archives.
+pub fn list(paths: &Paths) -> Result<Vec<ImageRecord>> {
+    Ok(imported(paths)?.into_iter().map(|(_, image)| image).collect())
+}
+
+/// Removes an imported image from all nodes, which must be running, and then its archives.
+pub fn remove(paths: &Paths, spec: &ClusterSpec, id: &str) -> Result<()> {
+    let init =
+        |node: &Node| faults::running(paths, node).with_context(|| format!("{} is not running; start it first", node.name));
+    let inits = spec.nodes().iter().map(init).collect::<Result<Vec<_>>>()?;
+    for (archive, image) in imported(paths)?.into_iter().filter(|(_, image)| image.id == id) {
+        let names = [image.tags, image.digests, vec![image.id]].concat();
+        inits.iter().try_for_each(|init| ctr(paths, &format!("/proc/{init}/root{SOCKET}"), "remove", &names))?;
+        remove_if_exists(&archive)?;
+    }
+    Ok(())
 }

@@ -12,13 +12,14 @@ use kontiki_kubelet::configuration::Configuration;
 
 use super::{RegistrySources, read_spec, registries};
 use crate::{
-    local::{containerd::Programs, faults, paths::Paths, supervisor},
+    local::{containerd::Programs, faults, join, paths::Paths, supervisor},
     spec::{ClusterSpec, Formation, Node, Request, Runtime},
 };
 
 /// The validated spec of the cluster, with a host port for every port mapping. Writes nothing.
 pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Result<ClusterSpec> {
     let stored = stored_spec(paths)?;
+    crate::local::restore::check_finished(paths)?;
     let mut spec = request.complete(paths.name(), stored.as_ref());
     spec.validate()?;
     match stored {
@@ -33,7 +34,7 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
             allocate_host_ports(&mut spec)?;
             // `kontiki snapshot restore` has made the servers members already.
             let has_store = |node: &Node| fs::read_dir(paths.store(&node.name)).is_ok_and(|mut entries| entries.next().is_some());
-            if spec.server_nodes().iter().any(has_store) {
+            if spec.server_nodes().iter().any(|node| has_store(node) && !join::has_joined(paths, node)) {
                 spec.formation = Formation::Explicit;
                 spec.validate()?;
             }

@@ -34,7 +34,7 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "disable-agent": true,
         // The supervisor gives LoadBalancer Services addresses on the host.
         "disable-load-balancer": true,
-        // `kontiki down` would delete the backups with the cluster.
+        // Backups outlive `kontiki down`, and a disposable cluster must leave nothing unrequested behind.
         "backup-interval": "off",
     });
     let certificate = join::kubelet_certificate(paths, node);

@@ -12,13 +12,6 @@ use crate::{
 /// Name of the file that configures encryption at rest.
 pub const ENCRYPTION: &str = "encryption.yaml";
 
-/// What the file begins with.
-const ENCRYPTION_HEAD: &str = "\
-# Encryption at rest. To rotate the key, add a new key in second place and run `kontiki up`. After a minute every server has
-# loaded it: move it to first place and run `kontiki up` again. After another minute, rewrite every Secret
-# (kubectl get secrets -A -o json | kubectl replace -f -) and remove the old key.
-";
-
 /// The cluster's keys.
 pub struct Keys {
     pub cluster: Authority,
@@ -64,7 +57,7 @@ fn service_account_files(directory: &Path) -> Result<(String, String)> {
 fn encryption_configuration(directory: &Path) -> Result<String> {
     let path = directory.join(ENCRYPTION);
     if !path.exists() {
-        let text = format!("{ENCRYPTION_HEAD}{}", crate::pki::encryption_configuration()?);
+        let text = crate::pki::encryption_configuration()?;
         write_atomically(&path, text.as_bytes(), SECRET)?;
     }
     fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))

@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::Path};
 
 use serde_json::{Value, json};
 
-use super::{keys::ENCRYPTION, registries};
+use super::{encryption, registries};
 use crate::{
     local::{addons, containerd, egress, forwarder::load_balancer::Range, paths::Paths},
     spec::{
@@ -47,8 +47,7 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
         "secure-port": API_PORT,
         "store-client-port": STORE_CLIENT_PORT,
         "store-peer-port": STORE_PEER_PORT,
-        // A copy of the file in the cluster's `pki` directory, which the user edits and backs up.
-        "encryption-provider-config": paths.node_etc(&node.name).join(ENCRYPTION),
+        "encryption-provider-config": encryption::file(paths, spec, node),
         "encryption-provider-config-automatic-reload": true,
         "service-cluster-ip-range": spec.service_cidrs(),
         "cluster-cidr": spec.pod_cidrs(),

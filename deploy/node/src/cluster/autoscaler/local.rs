@@ -1,26 +1,20 @@
 //! The provider of a local cluster. It has one group, of all agents, and the supervisor adds and removes them.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use async_trait::async_trait;
 use kontiki_autoscaler::{
     GroupSettings,
     provider::{Enrollment, GROUP_LABEL, Group, Labels, Node, Provider, Removal},
 };
-use kontiki_deploy::local::{
-    autoscaling::{self, Request},
-    diagnosis::Observed,
-    paths::Paths,
-    provision,
-};
+use kontiki_deploy::local::autoscaling::{self, Request};
 
 use super::Tokens;
 
 const GROUP: &str = "agents";
 /// The labels that every kubelet derives from the machine.
 const MACHINE_LABELS: [&str; 4] = ["kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os", "beta.kubernetes.io/arch"];
-const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(super) struct LocalProvider {
     pub socket: PathBuf,
@@ -68,17 +62,4 @@ impl Provider for LocalProvider {
         autoscaling::call(&self.socket, &Request::Remove { name: removal.id.clone() }).await?;
         self.tokens.revoke(&removal.id).await
     }
-}
-
-/// For `kontiki status`: a line for the node group of a local cluster, and the autoscaler's problems. Blocks.
-pub fn status(observed: &Observed) -> Result<(Vec<String>, Vec<String>)> {
-    let paths = Paths::new(&observed.name)?;
-    if observed.api.is_none() || provision::read_spec(&paths)?.max_agents.is_none() {
-        return Ok(Default::default());
-    }
-    let servers: Vec<_> = observed.nodes.iter().filter(|node| node.api_ready).map(|node| node.node.clone()).collect();
-    let status = autoscaling::query(&paths, &servers, async |client| {
-        tokio::time::timeout(STATUS_DEADLINE, kontiki_autoscaler::status(&client)).await.context("timed out")?
-    });
-    Ok(status.unwrap_or_else(|error| (Vec::new(), vec![format!("cannot read the node groups: {error:#}")])))
 }

@@ -1,6 +1,6 @@
 //! Runs the cluster autoscaler in a server, and gives its providers join tokens.
 
-pub mod local;
+mod local;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

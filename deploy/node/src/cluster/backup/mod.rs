@@ -22,7 +22,7 @@ use anyhow::{Context, Result};
 pub use self::{
     location::{Location, Stored},
     name::{Kind, Name},
-    restore::{RestoreOptions, Restored, restore},
+    restore::{RestoreOptions, Restored, restore, restore_local},
     status::{Finished, Listing, Status, Ticket},
 };
 

@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+use kontiki_deploy::{local::restore::Target, spec::STORE_PEER_PORT};
 
 use super::{
     Location, Staging,
@@ -66,10 +67,42 @@ pub struct Restored {
 
 /// Restores a backup, and calls `on_step` before each step that may take long. Blocks.
 pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result<Restored> {
-    let secret = secret::read(&options.secret_file).context("--secret-file")?;
-    let name = machine::name(options.name.as_deref())?;
     let address = options.address.map_or_else(|| machine::default_address(None, "--advertise-address"), Ok)?;
     ensure!(machine::local_addresses()?.contains(&address), "this machine does not have the address {address}");
+    restore_server(options, address, check_stopped, on_step).await
+}
+
+/// The same into a stopped or new local cluster. Also returns the directory with its servers' previous data.
+pub async fn restore_local(
+    cluster: &str,
+    backup: Location,
+    secret_file: PathBuf,
+    on_step: impl Fn(&str),
+) -> Result<(Restored, Option<PathBuf>)> {
+    let target = Target::open(cluster)?;
+    let options = RestoreOptions {
+        backup,
+        secret_file,
+        data_dir: target.staging(),
+        store_dir: Some(target.staging().join("store")),
+        name: Some(target.server().name.clone()),
+        address: None,
+        store_peer_port: STORE_PEER_PORT,
+    };
+    // Each local cluster has its own network, so two copies of one cannot compete.
+    let restored = restore_server(&options, target.server().address.into(), async |_, _| Ok(()), on_step).await?;
+    Ok((restored, target.install()?))
+}
+
+/// `check` receives the backup's manifest and CA certificate before anything is changed.
+async fn restore_server(
+    options: &RestoreOptions,
+    address: IpAddr,
+    check: impl AsyncFnOnce(&Manifest, &str) -> Result<()>,
+    on_step: impl Fn(&str),
+) -> Result<Restored> {
+    let secret = secret::read(&options.secret_file).context("--secret-file")?;
+    let name = machine::name(options.name.as_deref())?;
     let directory = options.data_dir.join("server");
     let _lock = machine::lock_directory(&directory)?;
     let store = options.store_dir.clone().unwrap_or_else(|| directory.join("store"));
@@ -88,7 +121,7 @@ pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result
     // The next start may change the VIP, and checks it.
     admission::check_addresses(&[address], &[], &Settings { vip: None, ..manifest.settings.clone() })?;
     keys::import(&pki, manifest.keys.as_bytes())?;
-    check_stopped(&manifest, &read_text(&pki.join("ca.crt"))?).await?;
+    check(&manifest, &read_text(&pki.join("ca.crt"))?).await?;
     keys::replace_store_ca(&pki)?;
 
     on_step("Restoring the store");

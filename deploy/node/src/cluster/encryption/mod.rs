@@ -138,7 +138,7 @@ fn keys_to_replace(running: &Running) -> Result<Vec<Key>> {
     ensure!(
         running.manages_encryption,
         "the cluster has its own --encryption-provider-config; rotate the key by editing that file on every server or, in a \
-         local cluster, by editing pki/encryption.yaml and running `kontiki up`"
+         local cluster of an older release, by editing pki/encryption.yaml and running `kontiki up`"
     );
     let local = keyring::read(&file(&running.server))?;
     ensure!(!local.is_empty(), "{} is missing on {}", file(&running.server).display(), running.server.name());

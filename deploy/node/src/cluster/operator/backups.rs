@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Cluster, POLL_INTERVAL};
 use crate::cluster::{
     backup::{Listing, Status, Stored, Ticket},
-    protocol,
+    machine, protocol,
 };
 
 /// How long the server may fail to report before it counts as lost.
@@ -26,12 +26,15 @@ impl Cluster {
         Ok(serde_json::from_slice(&self.client.request(Method::GET, protocol::BACKUPS.to_owned(), "", Bytes::new()).await?)?)
     }
 
-    /// Takes a backup on the server that the kubeconfig leads to, and returns it with that server's status. While it waits, it
-    /// periodically calls `on_progress` with the server's name and the elapsed time.
-    pub async fn create_backup(&self, on_progress: impl Fn(&str, Duration)) -> Result<(Stored, Status)> {
+    /// Takes a backup on the named server, or else on the one that the kubeconfig leads to, and returns it with that server's
+    /// status. While it waits, it periodically calls `on_progress` with the server's name and the elapsed time.
+    pub async fn create_backup(&self, on: Option<&str>, on_progress: impl Fn(&str, Duration)) -> Result<(Stored, Status)> {
         self.info().await?;
-        let response = self.client.request(Method::POST, protocol::BACKUPS.to_owned(), "", Bytes::new()).await?;
+        on.map(machine::check_name).transpose()?;
+        let query = on.map(|name| format!("?server={name}")).unwrap_or_default();
+        let response = self.client.request(Method::POST, format!("{}{query}", protocol::BACKUPS), "", Bytes::new()).await?;
         let Ticket { server, number } = serde_json::from_slice(&response)?;
+        ensure!(on.is_none_or(|name| name == server), "{server} is too old for --on, and takes the backup itself");
         let start = Instant::now();
         let (mut seen, mut reported) = (start, start);
         while start.elapsed() < BACKUP_DEADLINE {

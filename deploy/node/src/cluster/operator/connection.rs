@@ -24,6 +24,8 @@ use crate::{client, files};
 pub const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
 /// Name of the cluster and the context in the kubeconfigs that are written here.
 const NAME: &str = "kontiki";
+/// Extension of the admin kubeconfig's cluster with the URL of each server, for when nothing holds the VIP.
+const SERVERS_EXTENSION: &str = "kontiki.io/servers";
 
 /// The first existing file of `$KUBECONFIG` if that is set; otherwise [`ADMIN_KUBECONFIG`] if it exists.
 #[must_use]
@@ -40,6 +42,8 @@ pub struct Cluster {
     pub url: String,
     /// Whether the context has the name that a server gives it.
     pub is_kontiki: bool,
+    /// URLs of the servers when the kubeconfig was written.
+    pub known_servers: Vec<String>,
     pub(super) client: Client,
     pub(super) credentials: Credentials,
 }
@@ -76,7 +80,8 @@ impl Cluster {
 
     fn parse(text: &[u8], directory: &Path) -> Result<Self> {
         let read = |file: &Path| std::fs::read(directory.join(file));
-        let kubeconfig = Kubeconfig::parse(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))?;
+        let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+        let kubeconfig = Kubeconfig::parse(text)?;
         let ((cluster, user), is_kontiki) = (kubeconfig.resolve()?, kubeconfig.current_context == NAME);
         let is_plain = !cluster.insecure_skip_tls_verify && cluster.proxy_url.is_empty() && cluster.tls_server_name.is_empty();
         ensure!(is_plain, "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name");
@@ -91,7 +96,13 @@ impl Cluster {
         let credentials = Credentials { config, authorization };
         // The URL may be a VIP that moves during a request. Listing it twice has a read retried once.
         let client = credentials.client_of(vec![cluster.server.clone(); 2])?;
-        Ok(Self { client, url: cluster.server, is_kontiki, credentials })
+        Ok(Self {
+            client,
+            known_servers: known_servers(text, &cluster.server).unwrap_or_default(),
+            url: cluster.server,
+            is_kontiki,
+            credentials,
+        })
     }
 
     /// A new connection to the cluster, with the kubeconfig's credentials.
@@ -105,7 +116,7 @@ impl Cluster {
     }
 
     /// A client of particular servers, with the same credentials.
-    pub(super) fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+    pub fn client_of(&self, servers: Vec<String>) -> Result<Client> {
         self.credentials.client_of(servers)
     }
 }
@@ -124,12 +135,29 @@ impl Transport for Authorized {
     }
 }
 
+fn known_servers(kubeconfig: &[u8], url: &str) -> Option<Vec<String>> {
+    let kubeconfig: serde_json::Value = serde_norway::from_slice(kubeconfig).ok()?;
+    let entry = kubeconfig["clusters"].as_array()?.iter().find(|entry| entry["cluster"]["server"] == url)?;
+    let extension = entry["cluster"]["extensions"].as_array()?.iter().find(|one| one["name"] == SERVERS_EXTENSION)?;
+    serde_json::from_value(extension["extension"]["urls"].clone()).ok()
+}
+
 /// A self-contained kubeconfig for one user with a client certificate.
-pub(in crate::cluster) fn kubeconfig_text(user: &str, url: &str, ca: &str, identity: &Pair) -> Result<String> {
+pub(in crate::cluster) fn kubeconfig_text(
+    user: &str,
+    url: &str,
+    servers: &[String],
+    ca: &str,
+    identity: &Pair,
+) -> Result<String> {
+    let mut cluster = json!(kubeconfig::Cluster::new(url, ca));
+    if !servers.is_empty() {
+        cluster["extensions"] = json!([{ "name": SERVERS_EXTENSION, "extension": { "urls": servers } }]);
+    }
     Ok(serde_norway::to_string(&json!({
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{ "name": NAME, "cluster": kubeconfig::Cluster::new(url, ca) }],
+        "clusters": [{ "name": NAME, "cluster": cluster }],
         "users": [{ "name": user, "user": User::with_certificate(&identity.certificate, &identity.key) }],
         "contexts": [{ "name": NAME, "context": { "cluster": NAME, "user": user } }],
         "current-context": NAME,

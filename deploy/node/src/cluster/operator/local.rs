@@ -4,13 +4,25 @@ use std::{net::IpAddr, path::Path};
 
 use anyhow::Result;
 use async_trait::async_trait;
-use kontiki_api::resources::{NODES, PODS};
+use jiff::Timestamp;
+use kontiki_api::{
+    node_volume::NodeVolume,
+    resources::{NODES, PODS},
+};
 use kontiki_client::{Client, DeleteOptions, Error, ListParams};
-use kontiki_deploy::{local::join::Operator, spec};
+use kontiki_deploy::{
+    local::join::{Operator, TOKEN_TTL},
+    spec,
+};
 use serde_json::Value;
 
-use super::{Cluster, NodeRecord};
-use crate::cluster::{protocol::Role, records, state::State};
+use super::{Cluster, NodeRecord, TokenRecord};
+use crate::cluster::{
+    protocol::Role,
+    records,
+    state::{self, State},
+    token::{self, Token},
+};
 
 /// Uses the same operations as `kontiki token` and `kontiki member`.
 pub struct LocalOperator;
@@ -19,7 +31,34 @@ pub struct LocalOperator;
 impl Operator for LocalOperator {
     async fn create_token(&self, kubeconfig: &Path, role: spec::Role) -> Result<String> {
         let role = if role == spec::Role::Server { Role::Server } else { Role::Agent };
-        Ok(Cluster::open(Some(kubeconfig))?.create_token(role, None).await?.to_string())
+        Ok(Cluster::open(Some(kubeconfig))?.create_token(role, Some(TOKEN_TTL)).await?.to_string())
+    }
+
+    async fn delete_token(&self, kubeconfig: &Path, token: &str) -> Result<()> {
+        let Ok(token) = token.parse::<Token>() else { return Ok(()) };
+        records::delete::<TokenRecord>(&Cluster::open(Some(kubeconfig))?.client, &token.id()).await.map(drop)
+    }
+
+    async fn assign_name(&self, kubeconfig: &Path, agent: &spec::Node, state_directory: &Path) -> Result<()> {
+        let (client, secret_hash) = (Cluster::open(Some(kubeconfig))?.client, token::hash(&state::node_secret(state_directory)?));
+        let stored = records::get::<NodeRecord>(&client, &agent.name).await?;
+        if stored.as_ref().is_some_and(|(record, _)| record.secret_hash == secret_hash) {
+            return Ok(());
+        }
+        let record = NodeRecord {
+            name: agent.name.clone(),
+            role: Role::Agent,
+            address: agent.address.into(),
+            joined: Timestamp::now(),
+            expires: None,
+            rotation: String::new(),
+            secret_hash,
+        };
+        records::put(&client, &record, stored.as_ref().map(|(_, version)| version.as_str())).await
+    }
+
+    async fn volumes_on(&self, kubeconfig: &Path, name: &str) -> Result<Vec<NodeVolume>> {
+        Cluster::open(Some(kubeconfig))?.volumes_on(name).await
     }
 
     async fn remove_member(&self, kubeconfig: &Path, node: &spec::Node) -> Result<()> {

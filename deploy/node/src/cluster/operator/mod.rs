@@ -2,8 +2,8 @@
 
 mod backups;
 mod connection;
-pub mod health;
 pub mod local;
+pub mod members;
 mod secrets;
 mod users;
 
@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use http::Method;
 use jiff::Timestamp;
-use kontiki_api::resources::NODES;
+use kontiki_api::{node_volume::NodeVolume, object::meta, resources::NODES};
 use kontiki_client::{Client, ListParams};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -89,35 +89,38 @@ impl Cluster {
     }
 
     /// Removes a member, given by name or hexadecimal ID, and its Node. Refuses if that would cost the quorum.
-    pub async fn remove_member(&self, wanted: &str) -> Result<Member> {
+    /// Returns the volumes on its disk, which its claims lose.
+    pub async fn remove_member(&self, wanted: &str) -> Result<Vec<NodeVolume>> {
+        ensure!(!wanted.trim().is_empty(), "the member's name is empty");
         let members = self.members().await?;
         let member = members.iter().find(|member| member.name == wanted || format!("{:x}", member.id) == wanted);
         let member = member.with_context(|| format!("the cluster has no member {wanted}; `kontiki member list` shows them"))?;
         // A server stops once it is removed, so another one has to do it.
         let others = members.iter().filter(|other| other.id != member.id && other.status.is_some());
         let client = self.client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
+        let volumes = match member.name.as_str() {
+            "" => Vec::new(),
+            name => kontiki_autoscaler::volumes::on_node(&client, name)
+                .await
+                .context("cannot check the member's volumes; see `kontiki status`")?,
+        };
         client.request(Method::DELETE, format!("{}/{:x}", protocol::MEMBERS, member.id), "", Bytes::new()).await?;
-        Ok(member.clone())
+        Ok(volumes)
     }
 
-    /// The name and the readiness of each Node.
-    async fn nodes(&self) -> Result<Vec<(String, bool)>> {
-        let nodes = self.client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
-        let summary = |node: &Value| {
-            let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-            let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-            (node["metadata"]["name"].as_str().unwrap_or_default().to_owned(), is_ready)
-        };
-        Ok(nodes.iter().map(summary).collect())
+    /// The volumes whose data is stored on a node.
+    pub async fn volumes_on(&self, node: &str) -> Result<Vec<NodeVolume>> {
+        kontiki_autoscaler::volumes::on_node(&self.client, node).await
     }
 
     /// The certificate state of every machine that is a member or has a Node.
     pub async fn certificates(&self) -> Result<Vec<NodeRecord>> {
-        let (servers, nodes) = (self.info().await?.servers, self.nodes().await?);
+        let (servers, nodes) =
+            (self.info().await?.servers, self.client.list::<Value>(NODES, "", &ListParams::default()).await?.items);
         let mut records = records::list::<NodeRecord>(&self.client).await?;
         records.retain(|record| match record.role {
             Role::Server => servers.contains(&record.address),
-            Role::Agent => nodes.iter().any(|(name, _)| *name == record.name),
+            Role::Agent => nodes.iter().any(|node| meta::name(node) == record.name),
         });
         Ok(records)
     }

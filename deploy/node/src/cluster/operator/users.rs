@@ -39,7 +39,13 @@ impl Cluster {
         self.client.patch::<Value>(REQUESTS, "", name, Some("approval"), approval).await?;
         let signed = tokio::time::timeout(SIGNING_DEADLINE, self.wait_for_certificate(name)).await;
         let certificate = signed.with_context(|| format!("the cluster did not sign the CertificateSigningRequest {name}"))??;
-        kubeconfig_text(user, &self.url, &self.credentials.config.authority_pem, &Pair { certificate, key: key.serialize_pem() })
+        kubeconfig_text(
+            user,
+            &self.url,
+            &self.known_servers,
+            &self.credentials.config.authority_pem,
+            &Pair { certificate, key: key.serialize_pem() },
+        )
     }
 
     async fn wait_for_certificate(&self, name: &str) -> Result<String> {

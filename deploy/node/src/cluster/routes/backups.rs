@@ -1,15 +1,26 @@
 //! Lists the backups of one server or of all, and accepts requests for a manual backup.
 
 use bytes::Bytes;
+use kontiki_api::status::Status;
 
-use super::{Routes, is_listening, of_store};
+use super::{Routes, is_listening, of_store, unavailable};
 use crate::cluster::{
     backup::{Listing, Ticket, create},
     protocol::{self, Member},
 };
 
 impl Routes {
-    pub(super) fn request_backup(&self) -> Ticket {
+    /// Forwards the request if it names another server, which the client may be unable to reach.
+    pub(super) async fn request_backup_on(&self, server: Option<&str>) -> Result<Ticket, Status> {
+        let Some(name) = server.filter(|name| *name != self.running.server.name()) else { return Ok(self.request_backup()) };
+        let member = of_store(&self.running).into_iter().find(|member| member.name == name);
+        let member = member.ok_or_else(|| Status::failure(404, "NotFound", format!("the cluster has no server {name}")))?;
+        let client = self.running.server.admin_client(vec![member.url]).map_err(unavailable)?;
+        let response = client.request(http::Method::POST, protocol::BACKUPS.to_owned(), "", Bytes::new()).await;
+        super::decode(&response.map_err(unavailable)?)
+    }
+
+    fn request_backup(&self) -> Ticket {
         Ticket { server: self.running.server.name(), number: self.running.backups.request() }
     }
 

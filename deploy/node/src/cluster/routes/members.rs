@@ -51,7 +51,7 @@ impl Routes {
 
     async fn status_of(&self, member: &Member) -> Option<ServerStatus> {
         if member.id == self.running.store.member_id() {
-            return Some(self.status());
+            return Some(self.status().await);
         }
         let client = self.running.server.admin_client(vec![member.url.clone()]).ok()?;
         let request = client.request(http::Method::GET, protocol::STATUS.to_owned(), "", Bytes::new());

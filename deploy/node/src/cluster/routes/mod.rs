@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use kontiki_api::status::Status;
 use kontiki_apiserver::service::{Call, ExtraRoutes};
 use kontiki_deploy::pki::Authority;
+use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kontiki_store::kv::Kv;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
@@ -56,12 +57,23 @@ impl Routes {
         }
     }
 
-    fn status(&self) -> ServerStatus {
+    async fn status(&self) -> ServerStatus {
         let leadership = *self.running.store.leadership().borrow();
         let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.running));
-        problems.extend(tasks::backups::overdue_problem(&self.running));
+        problems.extend(tasks::backups::unreported_problem(&self.running));
+        let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
+        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id()) {
+            problems.push(match alarm.alarm() {
+                AlarmType::Nospace => "the store is out of space and refuses writes; free some with `kontiki delete`, or raise --quota-backend-bytes".to_owned(),
+                _ => format!("its store is corrupt; run `kontiki member remove {}`, and join it again", self.running.server.name()),
+            });
+        }
+        let options = &self.running.server.options;
         ServerStatus {
+            full_disk: [options.store_directory(), options.directory()]
+                .iter()
+                .find_map(|directory| crate::disk::shortage(directory)),
             leader: leadership.leader_id,
             term: Some(leadership.term),
             revision: self.running.store.revision(),
@@ -77,7 +89,7 @@ impl Routes {
             ("GET", protocol::INFO, _) => encode(self.info()),
             ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
             ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
-            ("GET", protocol::STATUS, _) => encode(self.status()),
+            ("GET", protocol::STATUS, _) => encode(self.status().await),
             ("GET", protocol::KEY_ROTATION, _) => {
                 let rotation = encryption::status(&self.running).await.map_err(unavailable)?;
                 encode(rotation.ok_or_else(|| Status::failure(404, "NotFound", "the encryption key was never rotated"))?)
@@ -87,7 +99,7 @@ impl Routes {
                 encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
             }
             ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
-            ("POST", protocol::BACKUPS, _) => encode(self.request_backup()),
+            ("POST", protocol::BACKUPS, _) => encode(self.request_backup_on(call.info.every("server").next()).await?),
             ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
             ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
             ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),

@@ -124,7 +124,8 @@ impl Enrolled {
         }
         let admin = validity.sign(&ca, &master("kubernetes-admin"))?;
         certificates::write(&pki, ADMIN, &admin)?;
-        let kubeconfig = operator::kubeconfig_text("kubernetes-admin", &self.url(), ca.certificate(), &admin)?;
+        let kubeconfig =
+            operator::kubeconfig_text("kubernetes-admin", &self.url(), &self.server_urls(), ca.certificate(), &admin)?;
         write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET)?;
         *self.validity.lock() = validity;
         Ok(())

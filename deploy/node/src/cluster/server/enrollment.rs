@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use kontiki_deploy::files::create_directory;
 use parking_lot::Mutex;
 
-use super::{Enrolled, Options};
+use super::{Enrolled, Options, exclusion};
 use crate::{
     cluster::{
         admission,
@@ -17,7 +17,7 @@ use crate::{
         protocol::{NodeIdentity, Role},
         settings::Settings,
         state::{self, Phase, State, StateFile},
-        token,
+        token, vip_holder,
     },
     files::read_text,
     server::{CONTROLLERS_PORT, SCHEDULER_PORT},
@@ -33,6 +33,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     }
     let directory = options.directory();
     let lock = machine::lock_directory(&directory)?;
+    exclusion::check(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
         (Some(state), _) => restart(&options, state)?,
         // An empty directory may be the mount point of a new disk.
@@ -41,7 +42,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
             options.store_directory().display(),
             directory.display()
         ),
-        (None, None) => create(&options)?,
+        (None, None) => create(&options).await?,
         (None, Some(cluster)) => join(&options, cluster).await?,
     };
     create_directory(&directory.join("manifests"))?;
@@ -89,12 +90,19 @@ fn restart(options: &Options, mut state: State) -> Result<State> {
     Ok(state)
 }
 
-fn create(options: &Options) -> Result<State> {
+async fn create(options: &Options) -> Result<State> {
     let (name, addresses) = (machine::name(options.name.as_deref())?, addresses(options, None)?);
     let settings = &options.initial;
     settings.cluster_dns()?;
     admission::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
     check_ports(options, addresses[0], settings.api_port)?;
+    if let Some(vip) = settings.vip {
+        ensure!(
+            !vip_holder::is_taken(vip, settings.api_port).await,
+            "--control-plane-vip {vip} is in use by another machine; to add this server to that cluster, use --join instead of \
+             --cluster-init"
+        );
+    }
     keys::generate(&options.pki())?;
     let mut state = State::new(name, addresses, settings.clone(), Phase::Creating);
     state.servers = vec![state.address()];

@@ -13,7 +13,7 @@ use kontiki_store::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Enrolled;
+use super::{Enrolled, exclusion};
 use crate::{
     cluster::{
         join_client::{self, BUSY_DEADLINE, ServerUrl},
@@ -32,10 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) fn removed_message(server: &Enrolled, cause: &str) -> String {
-    format!("{cause}; to join again, delete {} and start it with --join", server.options.directory().display())
-}
-
 /// Fails if a known server reports that the cluster was reset or restored without this one.
 pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let (state, tls) = (server.state.get(), join_client::trusting(&server.ca_certificate()?)?);
@@ -48,7 +44,10 @@ pub(in crate::cluster) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let vip = state.settings.vip.filter(|_| state.phase != Phase::Creating).map(IpAddr::V4);
     let others = state.servers.iter().copied().filter(|address| *address != state.address()).chain(vip);
     match futures::future::join_all(others.map(is_ahead)).await.into_iter().flatten().next() {
-        Some(address) => bail!(removed_message(server, &format!("the cluster was reset on {address}, without this server"))),
+        Some(address) => Err(exclusion::record(
+            &server.options.directory(),
+            &format!("the cluster was reset on {address}, without this server"),
+        )),
         None => Ok(()),
     }
 }

@@ -6,6 +6,7 @@
 
 mod credentials;
 mod enrollment;
+mod exclusion;
 mod membership;
 mod reset;
 
@@ -18,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use kontiki_apiserver::service::Handle;
 use kontiki_client::{Client, https::HttpsTransport};
 use parking_lot::Mutex;
@@ -115,7 +116,7 @@ impl Options {
         [&self.data_dir, &self.kubeconfig].into_iter().chain(optional.into_iter().flatten()).cloned().collect()
     }
 
-    fn store_directory(&self) -> PathBuf {
+    pub(super) fn store_directory(&self) -> PathBuf {
         self.store_dir.clone().unwrap_or_else(|| self.directory().join("store"))
     }
 }
@@ -257,7 +258,7 @@ impl Enrolled {
         };
         let (served, parts) = tokio::join!(api.serve(&cancel), stop_on_exit);
         if served? == server::Exit::Removed {
-            bail!(membership::removed_message(&running.server, "this server was removed from its cluster"));
+            return Err(exclusion::record(&running.server.options.directory(), "this server was removed from its cluster"));
         }
         parts
     }
@@ -274,7 +275,7 @@ async fn run_agent(
     agent::warn_if_rotation_is_ignored(&agent.options, true);
     // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
     drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
-    if let Err(error) = agent::run_with(agent.options, transport, cancel.child_token(), agent.machine_stops).await {
+    if let Err(error) = agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops).await {
         running.report("run the agent", vec![format!("its agent has stopped, and starts again with the server: {error:#}")]);
         cancel.cancelled().await;
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kontiki_store::{Service, service::identity};
 
-use super::{Options, enrollment};
+use super::{Options, enrollment, exclusion};
 use crate::cluster::{
     keys, machine,
     routes::is_listening,
@@ -23,6 +23,7 @@ pub async fn reset(options: Options) -> Result<i64> {
     let no_member = || format!("{} holds no member of a cluster", directory.display());
     ensure!(directory.exists(), no_member());
     let lock = machine::lock_directory(&directory)?;
+    exclusion::check(&directory)?;
     let mut state = State::read(&directory)?.with_context(no_member)?;
     ensure!(state.phase != Phase::Joining && identity::read(&options.store_directory())?.is_some(), no_member());
     state.check_name(options.name.as_deref())?;

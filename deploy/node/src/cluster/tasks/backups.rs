@@ -25,6 +25,8 @@ pub struct Backups {
     status: Mutex<Status>,
     started: Timestamp,
     requested: Notify,
+    /// The error of a manual backup, until any later backup succeeds.
+    failure: Mutex<Option<String>>,
 }
 
 impl Backups {
@@ -37,7 +39,7 @@ impl Backups {
             is_scheduled: server.options.backups.interval.is_some(),
             ..Status::default()
         };
-        Ok(Self { status: Mutex::new(status), started: Timestamp::now(), requested: Notify::new() })
+        Ok(Self { status: Mutex::new(status), started: Timestamp::now(), requested: Notify::new(), failure: Mutex::default() })
     }
 
     pub fn status(&self) -> Status {
@@ -55,16 +57,30 @@ impl Backups {
     }
 }
 
-/// Describes an overdue backup. The caller is not the task, because the task may be hanging.
-pub fn overdue_problem(running: &Running) -> Option<String> {
+/// Describes a failed manual backup or an overdue one. The caller is not the task, because the task may be hanging.
+pub fn unreported_problem(running: &Running) -> Option<String> {
+    if running.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty()) {
+        return None;
+    }
+    let failure = running.backups.failure.lock().clone();
+    let failure =
+        failure.map(|error| format!("its last backup failed: {error}; fix the cause, then run {}", retry_command(running)));
+    failure.or_else(|| overdue_problem(running))
+}
+
+fn retry_command(running: &Running) -> String {
+    format!("`kontiki backup create --on {}`", running.server.name())
+}
+
+fn overdue_problem(running: &Running) -> Option<String> {
     let (interval, status) = (running.server.options.backups.interval?, running.backups.status());
     let (last, started) = (status.last.map(|last| last.name.time), running.backups.started);
-    let is_failing = running.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty());
-    (!is_failing && schedule::is_overdue(last, started, interval, Timestamp::now())).then(|| {
+    schedule::is_overdue(last, started, interval, Timestamp::now()).then(|| {
         format!(
-            "its backup is overdue, with none since {:.0}: check that the store has a quorum and that {} responds",
+            "its backup is overdue, with none since {:.0}; check that {} responds, then run {}",
             last.unwrap_or(started),
-            status.location
+            status.location,
+            retry_command(running)
         )
     })
 }
@@ -81,7 +97,7 @@ pub async fn run(running: Arc<Running>) {
             }
             Err(error) => {
                 if running.server.options.backups.interval.is_some() {
-                    let remedy = "fix the cause or change --backup-location; `kontiki backup create` retries at once";
+                    let remedy = format!("fix the cause or change --backup-location, then run {}", retry_command(&running));
                     running.report(TASK, vec![format!("scheduled backups are failing: {error:#}; {remedy}")]);
                 }
                 backoff = BACKOFF_MAX.min(backoff * 2);
@@ -107,6 +123,7 @@ async fn take_requested(running: &Arc<Running>) {
         }
     };
     let result = take_manual.await.map_err(|error| format!("{error:#}"));
+    *running.backups.failure.lock() = result.as_ref().err().cloned();
     let mut status = running.backups.status.lock();
     status.pending = status.pending.filter(|latest| *latest != number);
     status.finished = Some(Finished { number, result });
@@ -135,5 +152,6 @@ async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
     let stored = create::take(running, name).await?;
     tracing::info!(location = %running.server.options.backups.location, name = %stored.name, "saved a backup");
     running.backups.status.lock().last = Some(stored.clone());
+    *running.backups.failure.lock() = None;
     Ok(stored)
 }

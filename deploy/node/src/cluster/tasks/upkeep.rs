@@ -27,19 +27,23 @@ const FIRST_TOKENS_TTL: Duration = Duration::from_hours(24);
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// Signs new certificates when they are due or a rotation was requested. It needs no quorum.
+/// A change of the servers also causes it, because the admin kubeconfig lists them.
 pub async fn renew_certificates(running: Arc<Running>) {
     let server = &running.server;
+    let mut listed = server.server_urls();
     loop {
         let (requested, done) = (running.rotation.lock().clone(), server.state.get().rotation);
         let rotation = requested.unwrap_or_else(|| done.clone());
         let is_due = server.validity.lock().needs_renewal(Timestamp::now());
-        if is_due || rotation != done {
+        let servers = server.server_urls();
+        if is_due || rotation != done || servers != listed {
             let renewed = server.sign_certificates().and_then(|()| server.state.update(|state| state.rotation = rotation));
             let has_failed = renewed.is_err();
             running.report_result("renew the certificates", renewed);
             if has_failed {
                 sleep_with_jitter(RENEWAL_BACKOFF).await;
             } else {
+                listed = servers;
                 tracing::info!("renewed the server's certificates");
             }
         }

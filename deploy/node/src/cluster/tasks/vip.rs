@@ -9,21 +9,32 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_apiserver::service::Handle;
+use bytes::Bytes;
+use kontiki_apiserver::{handlers::health, service::Handle};
 use nix::{
     ifaddrs::getifaddrs,
     sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket},
 };
+use parking_lot::Mutex;
 use rtnetlink::packet_route::address::{AddressAttribute, CacheInfo};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::server::Running;
+use crate::cluster::{
+    routes,
+    server::Running,
+    sleep_with_jitter,
+    vip_holder::{self, Holder},
+};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const LIFETIME_SECONDS: u32 = 2;
 /// A new holder announces the address in each of its first intervals, and later once in this many.
 const ANNOUNCEMENTS: u32 = 8;
 const TASK: &str = "hold the control-plane VIP";
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// For this long after the address was last free or this cluster's, a new leader takes it without delay.
+const CLEARANCE: Duration = Duration::from_secs(10);
 
 /// Holds the VIP whenever this server leads and its API is ready; releases it after `cancel`.
 pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
@@ -36,19 +47,65 @@ pub async fn run(running: &Running, api: &Handle, cancel: &CancellationToken) {
     let (own, mut held_for) = (running.server.address(), 0_u32);
     // A process that was killed a moment ago may have left the address here. Usually there is nothing to release.
     drop(release(&netlink, own, vip).await);
-    loop {
-        let is_stopping = cancel.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_none();
-        if !is_stopping && running.is_leader() && api.server().is_bootstrapped() {
-            let announce = held_for < ANNOUNCEMENTS || held_for.is_multiple_of(ANNOUNCEMENTS);
-            running.report_result(TASK, hold(&netlink, own, vip, announce).await);
-            held_for = held_for.wrapping_add(1);
-        } else if std::mem::take(&mut held_for) > 0 {
-            running.report(TASK, Vec::new());
-            // If this fails, the address expires.
-            drop(release(&netlink, own, vip).await);
+    let cleared = Mutex::new(None::<Instant>);
+    let keep = async {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let is_cleared = cleared.lock().is_some_and(|at| at.elapsed() < CLEARANCE);
+            if is_cleared && running.is_leader() && api.server().is_bootstrapped() && can_decrypt(running) {
+                let announce = held_for < ANNOUNCEMENTS || held_for.is_multiple_of(ANNOUNCEMENTS);
+                running.report_result(TASK, hold(&netlink, own, vip, announce).await);
+                held_for = held_for.wrapping_add(1);
+            } else if std::mem::take(&mut held_for) > 0 {
+                running.report(TASK, Vec::new());
+                drop(release(&netlink, own, vip).await);
+            }
         }
-        if is_stopping {
-            return;
+    };
+    cancel
+        .run_until_cancelled(async { tokio::join!(keep, watch_holder(running, vip, &cleared), yield_leadership(running)) })
+        .await;
+    // If this fails, the address expires.
+    drop(release(&netlink, own, vip).await);
+}
+
+/// Keeps `cleared` at the time when no other cluster or unknown machine last held the address.
+async fn watch_holder(running: &Running, vip: Ipv4Addr, cleared: &Mutex<Option<Instant>>) {
+    loop {
+        match vip_holder::probe(&running.server, vip).await {
+            Holder::Absent | Holder::ThisCluster => *cleared.lock() = Some(Instant::now()),
+            Holder::OtherCluster => *cleared.lock() = None,
+            Holder::Unidentified => {}
+        }
+        let is_blocked = running.is_leader() && cleared.lock().is_none_or(|at| at.elapsed() >= CLEARANCE);
+        let problem = is_blocked.then(|| {
+            format!("a machine outside this cluster holds the VIP {vip}; stop it, or give `kontiki server` another --control-plane-vip")
+        });
+        running.report("check the control-plane VIP", problem.into_iter().collect());
+        sleep_with_jitter(PROBE_INTERVAL).await;
+    }
+}
+
+fn can_decrypt(running: &Running) -> bool {
+    health::unreadable_secrets(running.api.server()).is_none_or(|secrets| !secrets.is_majority)
+}
+
+/// Transfers the leadership, and with it the VIP, to a ready server while this one cannot decrypt its Secrets.
+async fn yield_leadership(running: &Running) {
+    loop {
+        sleep_with_jitter(PROBE_INTERVAL / 2).await;
+        for member in routes::of_store(running).into_iter().filter(|member| !member.is_learner) {
+            if !running.is_leader() || can_decrypt(running) {
+                break;
+            }
+            let transfer = async {
+                let client = running.server.admin_client(vec![member.url])?;
+                client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new()).await?;
+                anyhow::Ok(running.store.move_leader(member.id).await?)
+            };
+            if let Ok(Ok(())) = tokio::time::timeout(PROBE_INTERVAL, transfer).await {
+                tracing::warn!(to = member.name, "transferred the leadership, because this server cannot decrypt its Secrets");
+            }
         }
     }
 }

@@ -1,0 +1,108 @@
+//! What the host can observe of a local cluster without its API: the nodes' processes, and the servers' readiness.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result};
+use kontiki_client::Client;
+use serde::Serialize;
+
+use super::{
+    faults,
+    forwarder::{probe::Probe, services},
+    link,
+    paths::Paths,
+    provision, supervisor,
+};
+use crate::spec::{API_PORT, Node, Role};
+
+/// The state of a node's processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Process {
+    /// Its init runs.
+    Running,
+    /// `kontiki node stop` has stopped it.
+    Stopped,
+    /// `kontiki node pause` has paused it.
+    Paused,
+    /// It should run and does not.
+    Down,
+}
+
+/// A node as the host sees it.
+#[derive(Clone, Debug)]
+pub struct ObservedNode {
+    /// Its name, role and address.
+    pub node: Node,
+    /// The state of its processes.
+    pub process: Process,
+    /// Whether it has an API server that is ready.
+    pub api_ready: bool,
+    /// Whether undecryptable Secrets are the only reason why that is not ready.
+    pub cannot_decrypt: bool,
+}
+
+/// A cluster as the host sees it.
+#[derive(Clone, Debug)]
+pub struct Processes {
+    /// Name of the cluster.
+    pub name: String,
+    /// Whether the supervisor runs.
+    pub supervised: bool,
+    /// Every node of the spec.
+    pub nodes: Vec<ObservedNode>,
+}
+
+impl Processes {
+    /// Blocks.
+    pub fn observe(cluster: &str) -> Result<Self> {
+        let paths = Paths::new(cluster)?;
+        let observe =
+            |node: Node| ObservedNode { process: process(&paths, &node), node, api_ready: false, cannot_decrypt: false };
+        let mut nodes: Vec<_> = provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
+        if link::is_pinned(&paths.link()) {
+            let ca = paths.pki().join("ca.crt");
+            let probe = Probe::new(&std::fs::read_to_string(&ca).with_context(|| format!("read {}", ca.display()))?)?;
+            nodes = link::inside(&paths.link(), async move |_| {
+                let servers = nodes.iter_mut().filter(|one| one.node.role == Role::Server && one.process == Process::Running);
+                let probes = servers.map(async |server| {
+                    let address = SocketAddr::from((server.node.address, API_PORT));
+                    server.api_ready = probe.is_ready(address).await;
+                    server.cannot_decrypt = !server.api_ready && probe.fails_only_to_decrypt(address).await;
+                });
+                futures::future::join_all(probes).await;
+                Ok(nodes)
+            })?;
+        }
+        Ok(Self { name: cluster.to_owned(), supervised: supervisor::running(&paths)?.is_some(), nodes })
+    }
+
+    /// Whether nothing runs or is being started: after `down --keep-data`, a reboot, or `node stop` of every node.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.nodes.iter().all(|node| node.process == Process::Stopped || node.process == Process::Down && !self.supervised)
+    }
+
+    /// The control-plane nodes.
+    pub fn servers(&self) -> impl Iterator<Item = &ObservedNode> {
+        self.nodes.iter().filter(|one| one.node.role == Role::Server)
+    }
+
+    /// Runs `read` with an administrator's client of the ready servers. Blocks.
+    pub fn query<T: Send + 'static>(&self, read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static) -> Result<T> {
+        let paths = Paths::new(&self.name)?;
+        let ready: Vec<_> = self.servers().filter(|server| server.api_ready).map(|server| server.node.api_server()).collect();
+        anyhow::ensure!(!ready.is_empty(), "no API server responds");
+        let client = services::client_of(&paths, ready)?;
+        link::inside(&paths.link(), async move |_| read(client).await)
+    }
+}
+
+fn process(paths: &Paths, node: &Node) -> Process {
+    match faults::running(paths, node) {
+        _ if faults::is_stopped(paths, node) => Process::Stopped,
+        None => Process::Down,
+        Some(init) if faults::is_paused(init) => Process::Paused,
+        Some(_) => Process::Running,
+    }
+}

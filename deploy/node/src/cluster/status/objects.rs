@@ -1,0 +1,150 @@
+//! The fields of Nodes, pods, Jobs and claims that the diagnosis reads. One projection serves all four kinds.
+
+use std::collections::BTreeMap;
+
+use kontiki_api::node_volume::NodeVolume;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cluster::operator::NodeRecord;
+
+/// What the API stores. A list that could not be read is empty or `None`.
+#[derive(Default)]
+pub struct Objects {
+    pub nodes: Vec<Object>,
+    pub pods: Option<Vec<Object>>,
+    pub jobs: Vec<Object>,
+    pub claims: Vec<Object>,
+    pub volumes: Vec<NodeVolume>,
+    pub records: Option<Vec<NodeRecord>>,
+    /// A line for each of the autoscaler's groups, and its problems.
+    pub autoscaler: (Vec<String>, Vec<String>),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Object {
+    pub metadata: Metadata,
+    pub spec: Spec,
+    pub status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    pub name: String,
+    pub namespace: String,
+    pub creation_timestamp: Option<String>,
+    pub deletion_timestamp: Option<String>,
+    pub labels: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, serde::de::IgnoredAny>,
+    owner_references: Vec<Owner>,
+}
+
+#[derive(Default, Deserialize, PartialEq)]
+#[serde(default)]
+pub struct Owner {
+    pub kind: String,
+    uid: String,
+    controller: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    pub unschedulable: bool,
+    pub taints: Vec<Value>,
+    pub node_name: String,
+    pub volume_name: String,
+    volumes: Vec<Volume>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Volume {
+    persistent_volume_claim: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub phase: String,
+    reason: String,
+    message: String,
+    conditions: Vec<Condition>,
+    init_container_statuses: Vec<ContainerStatus>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Condition {
+    r#type: String,
+    status: String,
+    reason: String,
+    pub message: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ContainerStatus {
+    state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ContainerState {
+    waiting: Option<Condition>,
+}
+
+fn explain(reason: &str, message: &str) -> String {
+    if message.is_empty() { reason.to_owned() } else { format!("{reason}: {message}") }
+}
+
+impl Object {
+    /// `NAMESPACE/NAME`.
+    pub fn key(&self) -> String {
+        format!("{}/{}", self.metadata.namespace, self.metadata.name)
+    }
+
+    /// The arguments that name it in a command.
+    pub fn arguments(&self) -> String {
+        format!("{} -n {}", self.metadata.name, self.metadata.namespace)
+    }
+
+    pub fn condition(&self, type_: &str, status: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == type_ && condition.status == status)
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.condition("Ready", "True").is_some()
+    }
+
+    pub fn controller(&self) -> Option<&Owner> {
+        self.metadata.owner_references.iter().find(|owner| owner.controller)
+    }
+
+    pub fn has_terminated(&self) -> bool {
+        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
+
+    pub fn uses_claim(&self, claim: &Self) -> bool {
+        self.metadata.namespace == claim.metadata.namespace
+            && self.spec.volumes.iter().any(|volume| volume.persistent_volume_claim["claimName"] == claim.metadata.name)
+    }
+
+    /// Why a pod is failing. A pod that is starting is not, and neither is a terminated one that a controller replaces or counts.
+    pub fn pod_failure(&self) -> Option<String> {
+        let status = &self.status;
+        if self.has_terminated() || self.metadata.deletion_timestamp.is_some() {
+            let reason = if status.reason.is_empty() { "Failed" } else { &status.reason };
+            return (status.phase == "Failed" && self.controller().is_none()).then(|| explain(reason, &status.message));
+        }
+        let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+        let waiting = containers.filter_map(|container| container.state.waiting.as_ref());
+        let is_stuck =
+            |cause: &&Condition| !["", "ContainerCreating", "PodInitializing", "SchedulingGated"].contains(&&*cause.reason);
+        let cause = self.condition("PodScheduled", "False").into_iter().chain(waiting).find(is_stuck)?;
+        Some(explain(&cause.reason, &cause.message))
+    }
+}

@@ -1,0 +1,37 @@
+//! Decides whether the file system of a directory is nearly full.
+
+use std::path::Path;
+
+/// A large disk with this much free space is not nearly full, however small the fraction is.
+const AMPLE_BYTES: u64 = 10 << 30;
+
+/// Describes the file system of `directory` if it is nearly full.
+pub(crate) fn shortage(directory: &Path) -> Option<String> {
+    let stats = nix::sys::statvfs::statvfs(directory).ok()?;
+    let bytes = [stats.blocks_available(), stats.blocks()].map(|blocks| blocks.saturating_mul(stats.fragment_size()));
+    let free = describe(bytes, [stats.files_available(), stats.files()])?;
+    Some(format!("the disk of {} is nearly full ({free})", directory.display()))
+}
+
+/// Each argument is the free and the total amount. Whole percentages keep a Node's condition from changing with every write.
+fn describe(bytes: [u64; 2], inodes: [u64; 2]) -> Option<String> {
+    let percent = |[free, total]: [u64; 2]| (u128::from(free) * 100).checked_div(total.into());
+    match (percent(bytes), percent(inodes)) {
+        (Some(free @ ..10), _) if bytes[0] < AMPLE_BYTES => Some(format!("{free}% free")),
+        (_, Some(free @ ..5)) => Some(format!("{free}% of its inodes free")),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortage_of_space_or_inodes_is_described() {
+        assert_eq!(describe([9, 100], [0, 0]).unwrap(), "9% free");
+        assert_eq!(describe([50, 100], [4, 100]).unwrap(), "4% of its inodes free");
+        assert_eq!(describe([10, 100], [0, 0]), None);
+        assert_eq!(describe([50 << 30, 1 << 40], [5, 100]), None);
+    }
+}

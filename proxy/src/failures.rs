@@ -1,0 +1,45 @@
+//! The parts of a node's networking that cannot apply their state. The agent publishes them as Node conditions.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
+
+use crate::endpoints::Family;
+
+/// A part that fails and recovers on its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// The Service rules of one family.
+    Services(Family),
+    /// The NetworkPolicy rules.
+    Policies,
+    /// The DNS server's address and sockets.
+    DnsServer,
+    /// The DNS ConfigMap.
+    DnsConfiguration,
+}
+
+/// The error of each part whose last attempt failed. Clones share the state.
+#[derive(Clone, Default)]
+pub struct Failures(Arc<Mutex<BTreeMap<Part, String>>>);
+
+impl Failures {
+    /// Records the result of an attempt, and returns it.
+    pub(crate) fn record<T, E: std::fmt::Display>(&self, part: Part, result: Result<T, E>) -> Result<T, E> {
+        match &result {
+            Ok(_) => self.clear(part),
+            Err(error) => drop(self.0.lock().insert(part, error.to_string())),
+        }
+        result
+    }
+
+    pub(crate) fn clear(&self, part: Part) {
+        self.0.lock().remove(&part);
+    }
+
+    /// The current failures.
+    #[must_use]
+    pub fn current(&self) -> BTreeMap<Part, String> {
+        self.0.lock().clone()
+    }
+}
