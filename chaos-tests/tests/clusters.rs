@@ -7,6 +7,7 @@ mod explicit;
 mod grpc;
 mod local_cluster;
 mod machines;
+mod safety;
 mod upgrade;
 
 use std::process::ExitCode;
@@ -25,6 +26,7 @@ fn main() -> ExitCode {
         ("grpc", grpc::cases()),
         ("local_cluster", local_cluster::cases()),
         ("machines", machines::cases()),
+        ("safety", safety::cases()),
         ("upgrade", upgrade::cases()),
     ])
 }

@@ -128,7 +128,10 @@ def on_containerd(binary: Path) -> Results:
 
 
 def upgrades(binary: Path) -> Results:
-    released = {"KONTIKI_RELEASED_BINARY": output("tools/released-build.sh")}
+    released = {
+        "KONTIKI_RELEASED_" + version.replace(".", "_"): output("tools/released-build.sh", version)
+        for version in ("0.1.0", "0.2.0")
+    }
     return cluster_tests("test(/^upgrade::/)", cluster_variables(binary) | released)
 
 

@@ -68,6 +68,13 @@ fn all(host: &Host) -> Result<()> {
     ensure!(cgroup.exists(), "{} is missing", cgroup.display());
     kubectl.run(&["delete", "pod", "web"])?;
     ensure!(!cgroup.exists(), "{} is left", cgroup.display());
+    ensure!(host.kontiki(&["image", "list"])?.contains(TINY));
+    kubectl.run(&["delete", "pods", "--all"])?;
+    host.kontiki(&["image", "remove", TINY])?;
+    create(&kubectl, &[pod("gone", "true", &json!({}), &json!({ "imagePullPolicy": "Never" }))])?;
+    eventually(DEADLINE, "containerd lacks the image", || {
+        Ok(kubectl.run(&["get", "pod", "gone"])?.contains("ErrImageNeverPull").then_some(()))
+    })?;
     Ok(())
 }
 

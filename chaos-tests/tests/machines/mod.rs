@@ -37,6 +37,7 @@ const TESTS: &[(&str, Test)] = &[
     ("a_backup_restores_the_cluster_on_other_machines", backups::restore_from_directory),
     ("certificates_renew_themselves", certificates::renewal),
     ("the_released_data_opens_and_its_flags_exist", released::data_and_flags),
+    ("the_server_and_the_backup_of_0_2_0_open", released::server_and_backup),
 ];
 
 pub fn cases() -> Vec<Case> {
@@ -46,7 +47,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Creates a cluster, and returns the arguments that its first server prints for a further server and for an agent.
-fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
+pub fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
     first.start(&format!("server --cluster-init {flags}"))?;
     let printed = |role: &str| {
         let log = first.log();
@@ -57,7 +58,7 @@ fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
 }
 
 /// Waits until `kontiki status` on a server reports a healthy cluster of this size.
-fn wait_healthy(server: &Machine<'_>, voters: usize, nodes: usize) -> Result<()> {
+pub fn wait_healthy(server: &Machine<'_>, voters: usize, nodes: usize) -> Result<()> {
     wait(&format!("the cluster has {voters} servers and {nodes} nodes"), || {
         let status = server.kontiki("status")?;
         let count = |word: &str| status.matches(word).count();

@@ -1,7 +1,8 @@
-//! What release 0.1.0 stored still opens, and its flags still exist.
+//! What the releases stored still opens, and their flags still exist.
 //!
 //! In `released/0.1.0`, `store.tar.xz` has the data directory of a killed `kontiki store` and a snapshot of it, `expected.json`
 //! the keys below `/k/` at the head and at revision 250, and `flags.txt` each subcommand with each of its flags.
+//! In `released/0.2.0`, `server.tar.xz` has the directory of a killed server and a backup, with the keys of a throwaway cluster.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, process::Running};
+use kontiki_chaos_tests::{cluster::text, host::Host, machine::Machine, process::Running};
 use serde_json::{Value, json};
 
 use crate::wait;
@@ -37,7 +38,31 @@ pub fn data_and_flags(host: &Host) -> Result<()> {
         let lease = post("lease/timetolive", &json!({ "ID": 7, "keys": true }))?;
         ensure!(lease["keys"] == json!(["L2svbGVhc2Vk"]), "{directory}: lease 7 does not hold /k/leased: {lease}");
     }
+    check_flags(host, release)
+}
 
+pub fn server_and_backup(host: &Host) -> Result<()> {
+    let (release, files) = (Path::new(RELEASE).with_file_name("0.2.0"), host.directory().display());
+    text(&Command::new("tar").arg("-xf").arg(release.join("server.tar.xz")).current_dir(host.directory()).output()?)?;
+    let expected: Value = serde_json::from_slice(&fs::read(release.join("expected.json"))?)?;
+    for (number, part) in [(1, "data"), (2, "backup")] {
+        let mut server = Machine::new(host, &format!("m{number}"), number)?;
+        match part {
+            "data" => server.shell(&format!("mkdir /var/lib/kontiki; cp -a {files}/server /var/lib/kontiki"))?,
+            _ => server.kontiki(&format!("backup restore {files}/cluster.backup --secret-file {files}/backup-secret"))?,
+        };
+        server.start("server --cluster-init --disable-agent")?;
+        for (name, fields) in expected[part].as_object().context("no objects")? {
+            let found: Value = serde_json::from_str(&wait(name, || server.kontiki(&format!("get -n kept {name} -o json")))?)?;
+            for (field, value) in fields.as_object().context("no fields")? {
+                ensure!(found.get(field).unwrap_or(&found["metadata"][field]) == value, "{part}: {field} of {name} differs");
+            }
+        }
+    }
+    check_flags(host, &release)
+}
+
+fn check_flags(host: &Host, release: &Path) -> Result<()> {
     let (flags, mut help) = (fs::read_to_string(release.join("flags.txt"))?, BTreeMap::new());
     for line in flags.lines() {
         let (command, flag) = line.rsplit_once(' ').context("a line is a subcommand and a flag")?;

@@ -13,23 +13,28 @@ use kontiki_chaos_tests::{
 use serde_json::json;
 
 use super::released_binary;
-use crate::wait;
+use crate::{safety::database, wait};
 
-pub const TESTS: &[(&str, Test)] = &[("up_keeps_the_data_and_the_workloads", up_keeps_the_data_and_the_workloads)];
+pub const TESTS: &[(&str, Test)] = &[
+    ("up_keeps_the_data_and_the_workloads_of_0_1_0", |host| upgrade(host, "0.1.0").and_then(|()| status_names_a_wrong_key(host))),
+    ("up_keeps_the_data_and_the_workloads_of_0_2_0", |host| {
+        upgrade(host, "0.2.0").and_then(|()| key_rotates_and_tokens_expire(host))
+    }),
+];
 
-fn up_keeps_the_data_and_the_workloads(host: &Host) -> Result<()> {
+fn upgrade(host: &Host, version: &str) -> Result<()> {
     // Other tests may run the released binary at the same time, so this one's processes are recognized by a copy.
     let released = host.directory().join("kontiki-released");
-    fs::copy(released_binary()?, &released)?;
+    fs::copy(released_binary(version)?, &released)?;
     wait("the copy can be executed", || run(host, &released, &["--version"]))?;
     run(host, &released, &["up", "--servers", "3", "--agents", "1"])?;
     host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
     run(host, &released, &["image", "import", "tiny.tar"])?;
     let kubectl = host.kubectl()?;
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
-    kubectl.run_with(&["create", "--validate=false", "-f", "-"], &database())?;
-    wait("the volume is written", || kubectl.run(&["exec", "database-0", "--", "sh", "-c", "echo kept > /data/file"]))?;
-    let objects = ["get", "secret/page", "deployment/web", "service/web", "pvc/data-database-0", "-o=jsonpath={..metadata.uid}"];
+    kubectl.run_with(&["create", "--validate=false", "-f", "-"], &database(&json!({})).to_string())?;
+    wait("the volume is written", || kubectl.run(&["exec", "db-0", "--", "sh", "-c", "echo kept > /data/file"]))?;
+    let objects = ["get", "secret/page", "deployment/web", "service/web", "pvc/data-db-0", "-o=jsonpath={..metadata.uid}"];
     let before = kubectl.run(&objects)?;
     workloads_run(&kubectl)?;
     ensure!(processes_of(&released)? > 0);
@@ -42,8 +47,14 @@ fn up_keeps_the_data_and_the_workloads(host: &Host) -> Result<()> {
 
     host.kontiki(&["down", "--keep-data"])?;
     host.kontiki(&["up"])?;
-    workloads_run(&kubectl).context("after a restart")?;
-    status_names_a_wrong_key(host)
+    workloads_run(&kubectl).context("after a restart")
+}
+
+fn key_rotates_and_tokens_expire(host: &Host) -> Result<()> {
+    let tokens = host.kontiki(&["token", "list"])?;
+    ensure!(!tokens.contains("never"), "{tokens}");
+    host.kontiki(&["secrets", "rotate-key"])?;
+    host.kontiki(&["get", "secret", "page"]).map(drop)
 }
 
 fn status_names_a_wrong_key(host: &Host) -> Result<()> {
@@ -70,25 +81,10 @@ fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
     text(&command.args(arguments).current_dir(host.directory()).output()?)
 }
 
-fn database() -> String {
-    let mount = json!({ "name": "data", "mountPath": "/data" });
-    let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"], "volumeMounts": [mount] });
-    let claim = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
-    let labels = json!({ "app": "database" });
-    let pod = json!({ "terminationGracePeriodSeconds": 1, "containers": [container] });
-    let spec = json!({
-        "serviceName": "database",
-        "selector": { "matchLabels": labels },
-        "template": { "metadata": { "labels": labels }, "spec": pod },
-        "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": claim }],
-    });
-    json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "database" }, "spec": spec }).to_string()
-}
-
 /// The volume has its file, and the Service responds with the contents of the Secret.
 fn workloads_run(kubectl: &Kubectl) -> Result<()> {
     wait("the workloads run", || {
-        let output = kubectl.run(&["exec", "database-0", "--", "sh", "-c", "cat /data/file; timeout 5 wget -qO- http://web"])?;
+        let output = kubectl.run(&["exec", "db-0", "--", "sh", "-c", "cat /data/file; timeout 5 wget -qO- http://web"])?;
         ensure!(output == "kept\nhello", "{output}");
         ensure!(kubectl.get(&["deployment", "web"])?["status"]["availableReplicas"] == 2);
         Ok(())

@@ -1,5 +1,6 @@
-//! Upgrades from the last release, whose binary `KONTIKI_RELEASED_BINARY` names. `make test-upgrade` builds it and runs these.
+//! Upgrades from each release, whose binaries `KONTIKI_RELEASED_0_1_0` and so on name. `make test-upgrade` builds them.
 
+mod joined;
 mod local;
 mod rolling;
 
@@ -9,11 +10,12 @@ use anyhow::{Context, Result};
 use kontiki_chaos_tests::suites::{self, Case};
 
 pub fn cases() -> Vec<Case> {
-    let missing = released_binary().is_err().then_some("needs the released binary, which `make test-upgrade` builds");
-    let cases = suites::from_modules(&[("rolling", rolling::TESTS), ("local", local::TESTS)]);
+    let missing = released_binary("0.1.0").is_err().then_some("needs the released binary, which `make test-upgrade` builds");
+    let cases = suites::from_modules(&[("rolling", rolling::TESTS), ("joined", joined::TESTS), ("local", local::TESTS)]);
     cases.into_iter().map(|case| case.skip_if(missing)).collect()
 }
 
-fn released_binary() -> Result<PathBuf> {
-    Ok(std::env::var_os("KONTIKI_RELEASED_BINARY").context("KONTIKI_RELEASED_BINARY is not set; run `make test-upgrade`")?.into())
+fn released_binary(version: &str) -> Result<PathBuf> {
+    let variable = format!("KONTIKI_RELEASED_{}", version.replace('.', "_"));
+    Ok(std::env::var_os(&variable).with_context(|| format!("{variable} is not set; run `make test-upgrade`"))?.into())
 }

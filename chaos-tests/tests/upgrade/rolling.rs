@@ -27,7 +27,7 @@ pub const TESTS: &[(&str, Test)] = &[("no_write_is_lost_and_no_pod_restarts", no
 fn no_write_is_lost_and_no_pod_restarts(host: &Host) -> Result<()> {
     let mut cluster = Explicit::new(host, "rotateCertificates: true\n")?;
     for machine in cluster.servers.iter_mut().chain([&mut cluster.agent]) {
-        machine.binary = released_binary()?;
+        machine.binary = released_binary("0.1.0")?;
     }
     let image = host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
     cluster.agent.kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))?;
@@ -35,26 +35,32 @@ fn no_write_is_lost_and_no_pod_restarts(host: &Host) -> Result<()> {
     (0..3).try_for_each(|index| cluster.wait_ready(index))?;
     cluster.start_agent()?;
     let kubectls = [cluster.kubectl(0)?, cluster.kubectl(1)?, cluster.kubectl(2)?];
-    kubectls[0].run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
-    kubectls[0].run(&["rollout", "status", "deployment/web", "--timeout=120s"]).with_context(|| cluster.agent.log())?;
+    under_writes(host, &kubectls, |observer| upgrade(&mut cluster, observer)).with_context(|| cluster.agent.log())?;
+    let processes = cluster.agent.shell("cat /proc/[0-9]*/comm || true")?;
+    ensure!(!processes.contains("httpd"), "{processes}");
+    Ok(())
+}
 
-    let observer = Observer { host, kubectls: &kubectls, pods: pods(&kubectls[0])?, writes: AtomicUsize::new(0) };
+/// Runs a workload, calls `upgrade` while Secrets are written, checks that none is lost, and deletes the workload.
+pub fn under_writes(host: &Host, kubectls: &[Kubectl; 3], upgrade: impl FnOnce(&Observer<'_>) -> Result<()>) -> Result<()> {
+    kubectls[0].run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
+    kubectls[0].run(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
+
+    let observer = Observer { host, kubectls, pods: pods(&kubectls[0])?, writes: AtomicUsize::new(0) };
     let stop = AtomicBool::new(false);
     let acknowledged = thread::scope(|scope| {
         let writer = scope.spawn(|| observer.write(&stop));
-        let upgraded = upgrade(&mut cluster, &observer);
+        let upgraded = upgrade(&observer);
         stop.store(true, Ordering::Relaxed);
         upgraded.and(writer.join().map_err(|_| anyhow!("the writer panicked")))
     })?;
-    for kubectl in &kubectls {
+    for kubectl in kubectls {
         let stored = kubectl.run(&["get", "secrets", "-o", "name"])?;
         let lost: Vec<_> = acknowledged.iter().filter(|name| !stored.contains(&format!("secret/{name}\n"))).collect();
         ensure!(lost.is_empty(), "of {} acknowledged writes, these are lost: {lost:?}", acknowledged.len());
     }
-    // The upgraded agent must be able to stop containers that run under a shim of 0.1.0.
+    // The upgraded agent must be able to stop containers that run under the release's shim.
     kubectls[0].run(&["delete", "deployment", "web", "--cascade=foreground", "--timeout=120s"])?;
-    let processes = cluster.agent.shell("cat /proc/[0-9]*/comm || true")?;
-    ensure!(!processes.contains("httpd"), "{processes}");
     Ok(())
 }
 
@@ -81,7 +87,7 @@ fn upgrade(cluster: &mut Explicit<'_>, observer: &Observer<'_>) -> Result<()> {
     observer.check("agent-upgraded").context("after the agent's upgrade")
 }
 
-struct Observer<'a> {
+pub struct Observer<'a> {
     host: &'a Host,
     /// One for each server.
     kubectls: &'a [Kubectl; 3],
@@ -109,7 +115,7 @@ impl Observer<'_> {
     }
 
     /// Checks that the servers agree, that the controllers, the scheduler and the node work, and that no pod has restarted.
-    fn check(&self, step: &str) -> Result<()> {
+    pub fn check(&self, step: &str) -> Result<()> {
         for (index, kubectl) in self.kubectls.iter().enumerate() {
             let name = format!("{step}-{index}");
             kubectl.run(&["create", "secret", "generic", &name, "--from-literal=key=value"])?;
