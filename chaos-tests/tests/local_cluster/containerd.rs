@@ -106,7 +106,7 @@ fn records(host: &Host) -> Records {
 }
 
 /// A pod that is never restarted. The fields of `spec` and `container` are added to its spec and its container.
-fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
+pub(super) fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "labels": { "app": name } },
         "spec": {
@@ -126,7 +126,7 @@ fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
     pod
 }
 
-fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<()> {
+pub(super) fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<()> {
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], &list.to_string()).map(drop)
 }

@@ -68,8 +68,8 @@ impl Worker {
             Action::Resize { containers } => return self.resize(pod, containers, observed).await,
             // Those went before.
             Action::Stop(_) => return,
-            Action::StopSandbox { id } => runtime.stop_sandbox(id).await,
-            Action::RemoveSandbox { id } => runtime.remove_sandbox(id).await,
+            Action::StopSandbox { id } => return self.record_teardown(pod, id, runtime.stop_sandbox(id).await),
+            Action::RemoveSandbox { id } => return self.record_teardown(pod, id, runtime.remove_sandbox(id).await),
             Action::Remove { id } => {
                 let removed = runtime.remove_container(id).await;
                 if removed.is_ok() {
@@ -82,6 +82,19 @@ impl Worker {
             tracing::warn!(pod = model::describe(pod), ?action, %error, "a pod action failed; retrying");
             // Not at once: what failed now would fail again.
             tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    fn record_teardown(&self, pod: &Pod, id: &str, result: Result<(), RuntimeError>) {
+        let Err(error) = result else {
+            self.memory.lock().teardown.record_success(id);
+            return;
+        };
+        let failures = self.memory.lock().teardown.record_failure(Timestamp::now(), rand::random_range(0.75..1.0));
+        // A lasting failure must not flood the log and the pod's events.
+        if failures == 1 || failures.is_multiple_of(12) {
+            tracing::warn!(pod = model::describe(pod), sandbox = id, %error, "cannot tear down a pod sandbox; retrying");
+            self.event(pod, EventType::Warning, "FailedKillPod", &format!("error killing pod: {error}"));
         }
     }
 

@@ -40,6 +40,8 @@ use crate::{
 
 /// How long what no pod claims may take to end.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
+/// Interval between checks for sandboxes that belong to no pod.
+const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
 
 /// Keeps a worker for each pod.
 pub struct Manager {
@@ -142,9 +144,10 @@ impl Manager {
             () = async { tokio::join!(self.pods.synced(), self.services.synced()); } => {}
             () = cancel.cancelled() => return,
         }
-        tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone()));
+        let mut orphan_removal = tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone()));
         let tiers = qos_cgroups::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
         tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
+        let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         loop {
             self.assign(&mut workers, &cancel);
@@ -163,6 +166,15 @@ impl Manager {
                     let have = |uid: &&String| self.drivers.claims.has(uid);
                     workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
                 }
+                _ = orphan_check.tick() => if orphan_removal.is_finished() {
+                    // A removal can fail, and a runtime can finish creating a sandbox after the call was cancelled.
+                    let mut orphans = self.options.runtime.list_sandboxes().await.unwrap_or_default();
+                    orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
+                    if !orphans.is_empty() {
+                        let (runtime, known) = (Arc::clone(&self.options.runtime), self.pods.list());
+                        orphan_removal = tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await });
+                    }
+                },
                 _ = sweep.tick() => {}
                 () = cancel.cancelled() => return,
             }
@@ -238,6 +250,12 @@ async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
     let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
     let known = pods.list();
     remove_sandboxes(&options.runtime, &sandboxes, &known).await;
+    // A driver that hangs must not delay the next attempt to remove a sandbox.
+    tokio::spawn(release_orphaned_resources(options, drivers, folders, known));
+}
+
+/// Releases the devices, volumes and directories of all pods that are not in `known`.
+async fn release_orphaned_resources(options: Options, drivers: Drivers, folders: Vec<std::fs::DirEntry>, known: Vec<Arc<Pod>>) {
     let is_known = |uid: &str| known.iter().any(|pod| model::uid(pod) == uid);
     drivers.devices.keep(is_known);
     drivers.claims.keep(is_known).await;
@@ -283,7 +301,7 @@ async fn remove_sandboxes(runtime: &Arc<dyn RuntimeService>, sandboxes: &[Sandbo
             Ok(()) => {
                 tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed an orphaned pod sandbox");
             }
-            Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove an orphaned pod sandbox"),
+            Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove an orphaned pod sandbox; retrying"),
         }
     }
 }

@@ -40,6 +40,7 @@ pub mod status;
 mod status_update;
 mod stopping;
 mod sync_loop;
+mod teardown;
 mod termination_message;
 mod worker;
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use kontiki_client::events::ObjectReference;
 
-use super::{resize::Allocation, status::is_terminal};
+use super::{resize::Allocation, status::is_terminal, teardown::Teardown};
 use crate::{
     probes::Verdicts,
     runtime::{Container, ContainerState, Resources, Sandbox},
@@ -55,6 +55,7 @@ impl WorkerState {
         self.messages.retain(|id, _| is_there(id));
         self.failed_hooks.retain(|id, _| is_there(id));
         self.replaced.retain(|id| is_there(id));
+        self.teardown.retain(&observed.sandboxes);
     }
 }
 
@@ -117,6 +118,8 @@ impl Ended {
 pub struct WorkerState {
     /// Starts that failed, by container; the sandbox's under the empty name.
     pub failures: BTreeMap<String, Failure>,
+    /// Which sandboxes have released their addresses.
+    pub teardown: Teardown,
     /// Restarts since the last long run, by container.
     pub restarts: BTreeMap<String, u32>,
     /// The longest wait before a restart, where it is set.

@@ -95,6 +95,10 @@ pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState,
     } else {
         run(pod, observed, memory, now, &mut plan);
     }
+    if let Some(at) = memory.teardown.retry_at.filter(|at| *at > now) {
+        plan.actions.retain(|action| !matches!(action, Action::StopSandbox { .. } | Action::RemoveSandbox { .. }));
+        plan.wake_at(at);
+    }
     plan
 }
 
@@ -169,8 +173,13 @@ fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
     if !plan.actions.is_empty() {
         return;
     }
-    let ready = observed.sandboxes.iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
-    plan.actions.extend(ready.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
+    stop_sandboxes(observed.sandboxes.iter(), memory, plan);
+}
+
+/// Stops those of the sandboxes that may still have processes or addresses.
+fn stop_sandboxes<'a>(sandboxes: impl Iterator<Item = &'a Sandbox>, memory: &WorkerState, plan: &mut Plan) {
+    let pending = sandboxes.filter(|sandbox| memory.teardown.needs_stop(sandbox));
+    plan.actions.extend(pending.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
 }
 
 fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
@@ -179,6 +188,7 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
         replace_sandbox(newest, observed, memory, now, plan);
         return;
     };
+    stop_sandboxes(observed.sandboxes.iter().filter(|old| old.id != sandbox.id), memory, plan);
     remove_old(pod, observed, plan);
     if let Some(at) = deadline(pod, memory) {
         plan.wake_at(at);
@@ -225,9 +235,10 @@ fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &Worke
         plan.wake_at(failure.retry_at);
         return;
     }
-    for sandbox in observed.sandboxes.iter() {
-        // What a dead shim left behind must not meet its successor.
-        plan.actions.push(Action::StopSandbox { id: sandbox.id.clone() });
+    // A new sandbox waits for the teardown of the others. Otherwise each attempt would take another address.
+    stop_sandboxes(observed.sandboxes.iter(), memory, plan);
+    if !plan.actions.is_empty() {
+        return;
     }
     plan.actions.push(Action::RunSandbox { attempt: newest.map_or(0, |sandbox| sandbox.attempt + 1) });
     // The last one is kept for its containers' states and logs.

@@ -15,7 +15,7 @@ use kontiki_client::events::EventType;
 use serde_json::Value;
 
 use super::{
-    model,
+    config, model,
     worker::{Worker, retry_runtime},
 };
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
         providers::{self, Account},
     },
     metrics,
-    runtime::{RegistryAuth, RuntimeError},
+    runtime::{RegistryAuth, RuntimeError, SandboxConfig},
 };
 
 /// Why an image is not there.
@@ -142,13 +142,14 @@ impl Worker {
     /// Pulls with each of the pod's credentials, then with the node's.
     async fn pull(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
         let unwritten = |error: io::Error| format!("cannot save the image access records: {error}");
+        let sandbox = config::sandbox(&self.options, pod, 0, String::new()).map_err(RuntimeError::ImagePull)?;
         let mut first = None;
         for (auth, credential) in self.credentials(pod, image).await {
             let found = |id: &str| {
                 let noted = self.images.is_coming(name, id, credential.clone());
                 noted.map_err(|error| io::Error::other(unwritten(error)))
             };
-            match self.options.images.pull_image(image, Some(&auth), &found).await {
+            match self.options.images.pull_image(image, Some(&auth), &sandbox, &found).await {
                 Ok(id) => {
                     self.forget_images().await;
                     return Ok(id);
@@ -156,19 +157,19 @@ impl Worker {
                 Err(error) => drop(first.get_or_insert(error)),
             }
         }
-        let id = self.pull_for_all(pod, image, name).await.map_err(|error| first.unwrap_or(error))?;
+        let id = self.pull_for_all(pod, image, name, &sandbox).await.map_err(|error| first.unwrap_or(error))?;
         self.images.is_for_anybody(name, &id).map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
         Ok(id)
     }
 
     /// Pulls with the node's own credentials, else as anybody may: such an image is for all pods of the node.
-    async fn pull_for_all(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
+    async fn pull_for_all(&self, pod: &Pod, image: &str, name: &str, sandbox: &SandboxConfig) -> Result<String, RuntimeError> {
         for auth in self.options.image_credentials.credentials(name, account(pod).is_some()).await {
-            if let Ok(id) = self.options.images.pull_image(image, Some(&auth), &|_| Ok(())).await {
+            if let Ok(id) = self.options.images.pull_image(image, Some(&auth), sandbox, &|_| Ok(())).await {
                 return Ok(id);
             }
         }
-        self.options.images.pull_image(image, None, &|_| Ok(())).await
+        self.options.images.pull_image(image, None, sandbox, &|_| Ok(())).await
     }
 
     /// Lets go of what is known of images that are gone.

@@ -120,8 +120,14 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
 
 #[async_trait]
 impl ImageService for Instrumented<dyn ImageService> {
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
-        timed("pull_image", self.0.pull_image(image, auth, found)).await
+    async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        sandbox: &SandboxConfig,
+        found: &Found<'_>,
+    ) -> Result<String, RuntimeError> {
+        timed("pull_image", self.0.pull_image(image, auth, sandbox, found)).await
     }
 
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {

@@ -99,7 +99,14 @@ pub trait RuntimeService: Send + Sync + 'static {
 #[async_trait]
 pub trait ImageService: Send + Sync + 'static {
     /// Pulls an image and returns its ID. `found` is called with the ID before the image is visible, and can fail the pull.
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError>;
+    /// `sandbox` describes the pod that needs the image; the runtime supplies the attempt and the handler.
+    async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        sandbox: &SandboxConfig,
+        found: &Found<'_>,
+    ) -> Result<String, RuntimeError>;
     /// The image of that name, if it is on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
     /// All images.

@@ -95,11 +95,31 @@ fn first_a_sandbox_then_containers() {
 }
 
 #[test]
-fn a_dead_sandbox_is_replaced() {
+fn a_dead_sandbox_is_replaced_only_after_its_teardown() {
     let mut observed = with(vec![container("a", 0, ContainerState::Unknown, 0)]);
     observed.sandboxes[0].state = SandboxState::NotReady;
-    let actions = decide(&pod(json!({})), &observed, &WorkerState::default()).actions;
-    assert_eq!(actions, [Action::StopSandbox { id: "s".into() }, Action::RunSandbox { attempt: 1 }]);
+    let (pod, mut memory) = (pod(json!({})), WorkerState::default());
+    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::StopSandbox { id: "s".into() }]);
+    memory.teardown.record_success("s");
+    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::RunSandbox { attempt: 1 }]);
+}
+
+#[test]
+fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
+    let old = Sandbox { id: "old".into(), ..sandbox(SandboxState::NotReady) };
+    let dead = Observed { sandboxes: vec![old.clone()], containers: vec![] };
+    let mut replaced = with(vec![container("a", 0, ContainerState::Running, 0)]);
+    replaced.sandboxes = vec![old, Sandbox { attempt: 1, ..sandbox(SandboxState::Ready) }];
+    let retry = Action::StopSandbox { id: "old".into() };
+    for (phase, observed) in [("Pending", &dead), ("Running", &replaced), ("Succeeded", &dead), ("Failed", &dead)] {
+        let (pod, mut memory) = (pod(json!({"status": {"phase": phase}})), WorkerState::default());
+        memory.teardown.record_failure(at(5), 1.0);
+        let waiting = decide(&pod, observed, &memory);
+        assert!(waiting.actions.is_empty() && waiting.wake.is_some(), "{phase}: {waiting:?}");
+        assert_eq!(plan(&pod, false, observed, &memory, at(6)).actions, std::slice::from_ref(&retry), "{phase}");
+        memory.teardown.record_success("old");
+        assert!(!plan(&pod, false, observed, &memory, at(6)).actions.contains(&retry), "{phase}");
+    }
 }
 
 #[test]
@@ -118,7 +138,7 @@ fn nothing_is_done_until_a_sandbox_that_failed_is_tried_again() {
     let waiting = decide(&pod, &observed, &memory);
     assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
     let actions = plan(&pod, false, &observed, &memory, at(7)).actions;
-    assert_eq!(actions, [Action::StopSandbox { id: "s".into() }, Action::RunSandbox { attempt: 1 }]);
+    assert_eq!(actions, [Action::StopSandbox { id: "s".into() }]);
 }
 
 #[test]

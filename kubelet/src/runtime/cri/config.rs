@@ -103,7 +103,7 @@ pub(super) fn container(
     let user_specified_image = config.labels.get(IMAGE).cloned().unwrap_or_default();
     api::ContainerConfig {
         metadata: Some(api::ContainerMetadata { name: config.name, attempt: config.attempt }),
-        image: Some(api::ImageSpec { image: config.image, user_specified_image }),
+        image: Some(api::ImageSpec { image: config.image, user_specified_image, ..api::ImageSpec::default() }),
         command: config.command,
         args: config.args,
         working_dir: config.working_dir,

@@ -11,10 +11,10 @@ use async_trait::async_trait;
 use kontiki_proto::plugin::{error_message, within};
 use parking_lot::Mutex;
 
-use super::{Cri, REQUEST_TIMEOUT, api};
+use super::{Cri, REQUEST_TIMEOUT, api, config, pod_cache::CachedPod};
 use crate::{
     images::{Found, name},
-    runtime::{Image, ImageService, ImageVolume, RegistryAuth, RuntimeError},
+    runtime::{Image, ImageService, ImageVolume, RegistryAuth, RuntimeError, SandboxConfig},
 };
 
 /// Deadline of a pull. Runtimes cancel a pull that makes no progress much sooner.
@@ -69,7 +69,29 @@ fn spec(image: &str) -> Option<api::ImageSpec> {
         Some(digest) => format!("{}@{digest}", name::repository(&reference)),
         None => name::tagged(&reference).unwrap_or_else(|| name::repository(&reference)),
     });
-    Some(api::ImageSpec { image: completed.unwrap_or_else(|| image.to_owned()), user_specified_image: image.to_owned() })
+    Some(api::ImageSpec {
+        image: completed.unwrap_or_else(|| image.to_owned()),
+        user_specified_image: image.to_owned(),
+        ..api::ImageSpec::default()
+    })
+}
+
+/// A pull for the pod's newest sandbox, by which a runtime may select a snapshotter or a signature policy.
+fn pull_request(
+    image: &str,
+    auth: Option<api::AuthConfig>,
+    sandbox: &SandboxConfig,
+    cgroup_parent: &Path,
+    pod: &CachedPod,
+) -> api::PullImageRequest {
+    let newest = pod.sandboxes.iter().max_by_key(|cached| cached.sandbox.attempt);
+    let runtime_handler = newest.map(|cached| cached.handler.clone()).unwrap_or_default();
+    let sandbox = SandboxConfig { attempt: newest.map_or(0, |cached| cached.sandbox.attempt), ..sandbox.clone() };
+    api::PullImageRequest {
+        image: spec(image).map(|spec| api::ImageSpec { runtime_handler, ..spec }),
+        auth,
+        sandbox_config: Some(config::sandbox(&sandbox, cgroup_parent, newest.and_then(|cached| cached.first_user))),
+    }
 }
 
 impl Cri {
@@ -98,7 +120,13 @@ impl Cri {
 
 #[async_trait]
 impl ImageService for Cri {
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+    async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        sandbox: &SandboxConfig,
+        found: &Found<'_>,
+    ) -> Result<String, RuntimeError> {
         let repository = name::repository(&name::parse(image)?);
         // The semaphore is never closed.
         let _permit = self.shared.pulls.acquire().await;
@@ -115,8 +143,8 @@ impl ImageService for Cri {
             identity_token,
             registry_token,
         });
-        let response =
-            within(PULL_TIMEOUT, self.image_client().pull_image(api::PullImageRequest { image: spec(image), auth })).await;
+        let request = pull_request(image, auth, sandbox, &self.cgroup_parent(sandbox)?, &self.shared.pods.pod(&sandbox.pod_uid));
+        let response = within(PULL_TIMEOUT, Box::pin(self.image_client().pull_image(request))).await;
         let reference = response.map_err(|status| RuntimeError::ImagePull(error_message(&status)))?.image_ref;
         // CRI-O returns a digest reference instead of the ID.
         let id = self.find_image(&reference).await?.ok_or_else(|| RuntimeError::NotFound(format!("image {reference}")))?.id;
@@ -156,6 +184,7 @@ impl ImageService for Cri {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::{Sandbox, SandboxState, cri::pod_cache::CachedSandbox};
 
     #[test]
     fn names_are_completed_and_ids_are_not() {
@@ -182,5 +211,26 @@ mod tests {
         assert!(!pulls.hides(&image("new", "example.com/app:2")));
         drop(pull);
         assert!(!pulls.hides(&image("newer", "example.com/app:3")));
+    }
+
+    #[test]
+    fn a_pull_has_the_sandbox_configuration_and_the_runtime_handler() {
+        let sandbox = Sandbox {
+            id: "s".into(),
+            pod_uid: "u".into(),
+            pod_name: "web".into(),
+            pod_namespace: "shop".into(),
+            attempt: 2,
+            state: SandboxState::Ready,
+            ips: Vec::new(),
+            created_at: 0,
+        };
+        let cached = CachedSandbox { sandbox, handler: "kata".into(), host_network: false, first_user: None };
+        let pod = CachedPod { sandboxes: vec![cached], containers: Vec::new() };
+        let config = SandboxConfig { pod_namespace: "shop".into(), ..SandboxConfig::default() };
+        let request = pull_request("nginx", None, &config, Path::new("/kubepods"), &pod);
+        assert_eq!(request.image.unwrap().runtime_handler, "kata");
+        let metadata = request.sandbox_config.unwrap().metadata.unwrap();
+        assert_eq!((metadata.namespace.as_str(), metadata.attempt), ("shop", 2));
     }
 }

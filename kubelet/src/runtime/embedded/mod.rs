@@ -269,7 +269,13 @@ impl RuntimeService for Embedded {
 
 #[async_trait]
 impl ImageService for Embedded {
-    async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>, found: &Found<'_>) -> Result<String, RuntimeError> {
+    async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        _sandbox: &SandboxConfig,
+        found: &Found<'_>,
+    ) -> Result<String, RuntimeError> {
         Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
     }
 
