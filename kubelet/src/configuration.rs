@@ -146,7 +146,7 @@ impl Default for Configuration {
 pub enum Error {
     /// It is no such file at all.
     #[error("cannot parse the KubeletConfiguration")]
-    Format(#[source] serde_norway::Error),
+    Format(#[source] kontiki_yaml::Error),
     /// Values make no sense.
     #[error("{}", .0.join("; "))]
     Values(Vec<String>),
@@ -278,11 +278,11 @@ impl Configuration {
     /// Reads a file's text; an empty one sets nothing.
     pub fn parse(text: &str) -> Result<Self, Error> {
         // To YAML an empty document is null.
-        let file: Option<File> = serde_norway::from_str(text).map_err(Error::Format)?;
+        let file: Option<File> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let mut mistakes = ValidationErrors::default();
         let read = Self::default().with(file.unwrap_or_default(), &mut mistakes);
-        let said: Option<serde_norway::Mapping> = serde_norway::from_str(text).map_err(Error::Format)?;
-        let obeyed = serde_norway::to_value(File::default()).map_err(Error::Format)?;
+        let said: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
+        let obeyed = serde_norway::to_value(File::default()).map_err(|error| Error::Format(error.to_string().into()))?;
         if let (Some(said), Some(obeyed)) = (said, obeyed.as_mapping()) {
             mistakes.0.extend(fixed_fields::in_vain(&said, obeyed));
         }

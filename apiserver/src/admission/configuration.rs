@@ -38,7 +38,7 @@ pub struct Configuration {
 pub enum ConfigurationError {
     /// It cannot be read.
     #[error(transparent)]
-    Syntax(#[from] serde_norway::Error),
+    Syntax(#[from] kontiki_yaml::Error),
     /// It is of another kind.
     #[error("expected kind {wanted}, found {kind} of {version}")]
     Kind {
@@ -85,7 +85,7 @@ impl Configuration {
         text: &[u8],
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Clone + Send + Sync + 'static,
     ) -> Result<Self, ConfigurationError> {
-        let file: File = serde_norway::from_slice(text)?;
+        let file: File = kontiki_yaml::from_slice_strict(text)?;
         let is_old = file.api_version == "apiserver.k8s.io/v1alpha1";
         let version = if is_old { "apiserver.config.k8s.io/v1" } else { file.api_version.as_str() };
         check_kind("AdmissionConfiguration of apiserver.config.k8s.io/v1", &file.kind, version)?;
@@ -95,7 +95,7 @@ impl Configuration {
                 plugin.configuration
             } else {
                 let text = read(Path::new(&plugin.path)).map_err(|error| ConfigurationError::File(plugin.path.clone(), error))?;
-                serde_norway::from_slice(&text)?
+                kontiki_yaml::from_slice(&text).map_err(|error| ConfigurationError::Value(format!("{}: {error}", plugin.path)))?
             };
             match plugin.name.as_str() {
                 "PodSecurity" => configuration.pod_security = pod_security::Configuration::parse(own)?,

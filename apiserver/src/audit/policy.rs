@@ -97,7 +97,7 @@ struct GroupResources {
 pub enum PolicyError {
     /// It cannot be read.
     #[error("audit policy: {0}")]
-    Syntax(#[from] serde_norway::Error),
+    Syntax(#[from] kontiki_yaml::Error),
     /// It is of another kind.
     #[error("audit policy: expected kind Policy of audit.k8s.io/v1, found {kind} of {version}")]
     Kind {
@@ -132,7 +132,7 @@ impl Decision {
 impl Policy {
     /// Reads YAML or JSON.
     pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
-        let policy: Self = serde_norway::from_slice(text)?;
+        let policy: Self = kontiki_yaml::from_slice(text)?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
             return Err(PolicyError::Kind { kind: policy.kind, version: policy.api_version });
         }
@@ -325,5 +325,13 @@ rules:
             let refusal = of_rules(rules).unwrap_err().to_string();
             assert!(refusal.contains(words), "{rules}: {refusal}");
         }
+    }
+
+    #[test]
+    fn the_policy_is_yaml_1_1() {
+        let parse = |rest: &str| Policy::parse(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}").as_bytes());
+        assert!(parse("omitManagedFields: yes\nrules: [{<<: {level: Metadata}}]\n---\n").unwrap().omit_managed_fields);
+        let error = parse("rules: [{level: All}]").unwrap_err().to_string();
+        assert!(error.contains("rules[0].level"), "{error}");
     }
 }

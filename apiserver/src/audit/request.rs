@@ -165,7 +165,7 @@ fn read(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
     if written_in.starts_with(protobuf::MEDIA_TYPE) {
         protobuf::decode(body).ok()
     } else if written_in.contains("yaml") {
-        serde_norway::from_slice(body).ok()
+        kontiki_yaml::decode(body).ok().map(|document| document.value)
     } else {
         serde_json::from_slice(body).ok()
     }

@@ -73,7 +73,7 @@ struct Expression {
 pub enum ConfigError {
     /// It cannot be read.
     #[error("authorization configuration: {0}")]
-    Syntax(#[from] serde_norway::Error),
+    Syntax(#[from] kontiki_yaml::Error),
     /// It is of another kind.
     #[error("authorization configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
     Kind {
@@ -92,7 +92,7 @@ pub enum ConfigError {
 /// # Errors
 /// It is no AuthorizationConfiguration, or breaks its rules.
 pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
-    let file: File = serde_norway::from_slice(text)?;
+    let file: File = kontiki_yaml::from_slice_strict(text)?;
     let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
     if !VERSIONS.contains(&version) || file.kind != KIND {
         return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });
@@ -338,5 +338,12 @@ authorizers:
             parts.iter().for_each(|part| assert!(told.contains(part), "{part}: {told}"));
         }
         assert!(super::parse(b"kind: Pod").is_err());
+    }
+
+    #[test]
+    fn the_configuration_is_strict_yaml_1_1() {
+        assert_eq!(parse("authorizers: [{<<: {type: RBAC}, name: rbac}]\n---\n").map(|order| order.len()), Ok(1));
+        let error = parse("authorizers: [{type: RBAC, type: AlwaysAllow, name: rbac}]").err().unwrap();
+        assert!(error.contains("key \"type\" already set"), "{error}");
     }
 }

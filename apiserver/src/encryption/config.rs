@@ -29,7 +29,7 @@ pub enum ConfigError {
     Empty,
     /// It cannot be read.
     #[error("encryption configuration: {0}")]
-    Syntax(#[from] serde_norway::Error),
+    Syntax(#[from] kontiki_yaml::Error),
     /// It is of another kind.
     #[error(
         "encryption configuration: expected kind EncryptionConfiguration of apiserver.config.k8s.io/v1, found {kind} of {version}"
@@ -111,7 +111,7 @@ impl Rules {
         if text.is_empty() {
             return Err(ConfigError::Empty);
         }
-        let file: File = serde_norway::from_slice(text)?;
+        let file: File = kontiki_yaml::from_slice_strict(text)?;
         if (file.api_version.as_str(), file.kind.as_str()) != ("apiserver.config.k8s.io/v1", "EncryptionConfiguration") {
             return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });
         }

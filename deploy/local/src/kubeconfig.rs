@@ -90,7 +90,7 @@ fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) ->
     if before == after {
         return Ok(());
     }
-    let text = after.to_yaml().context("serialize the kubeconfig")?;
+    let text = after.to_yaml();
     if fs::metadata(&file).is_ok_and(|found| !found.is_file()) {
         // Such as /dev/null, from whoever wants none: nothing may take its place.
         return fs::write(&file, text).with_context(|| format!("write {}", file.display()));

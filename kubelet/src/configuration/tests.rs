@@ -218,3 +218,11 @@ fn gates_may_be_named_as_they_are() {
     assert!(refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"), "{refused}");
     assert!(refused.contains("featureGates[Nothing] true: unrecognized feature gate"), "{refused}");
 }
+
+#[test]
+fn the_file_is_yaml_1_1() {
+    let read = Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n").unwrap();
+    assert_eq!((read.seccomp_default, read.pods_max), (true, 1000));
+    let error = anyhow::Error::from(Configuration::parse("maxPods: many").unwrap_err());
+    assert!(format!("{error:#}").contains("maxPods: invalid type"), "{error:#}");
+}

@@ -164,7 +164,7 @@ fn files(place: &Path) -> io::Result<Files> {
 fn pods(paths: &Since, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
     for (path, since) in paths {
-        let text = fs::read_to_string(path).map_err(|error| error.to_string());
+        let text = fs::read(path).map_err(|error| error.to_string());
         match text.and_then(|text| read::read(&text, path, node_name, *since)) {
             Ok(pod) => {
                 let name = |pod: &Pod| (pod.metadata.namespace.clone(), pod.metadata.name.clone());

@@ -13,8 +13,8 @@ use sha2::{Digest, Sha256};
 use super::{HASH, SEEN, SOURCE};
 
 /// The pod that a file describes on a node, or why it describes none. `seen` says since when the file is there.
-pub fn read(text: &str, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
-    let mut pod: Value = serde_norway::from_str(text).map_err(|error| format!("couldn't parse as pod({error})"))?;
+pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
+    let mut pod: Value = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})"))?;
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
         return Err(format!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]));
     }
@@ -127,7 +127,7 @@ mod tests {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: web, labels: {a: b}}\nspec:\n  containers:\n  - {name: c, image: nginx}\n";
 
     fn of(text: &str) -> Result<Pod, String> {
-        read(text, Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
+        read(text.as_bytes(), Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
     }
 
     #[test]
@@ -178,5 +178,13 @@ mod tests {
         assert!(of(&projected(own)).is_ok(), "the pod's own fields need no API");
         let environment = TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
         assert!(of(&environment).unwrap_err().ends_with("configmaps"));
+    }
+
+    #[test]
+    fn manifests_are_yaml_1_1() {
+        let fields = "  <<: {hostNetwork: yes}\n  volumes: [{name: v, downwardAPI: {defaultMode: 0600}}]\n---\n";
+        let spec = json!(of(&format!("{TEXT}{fields}")).unwrap().spec);
+        assert_eq!(spec["hostNetwork"], true);
+        assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o600);
     }
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 pub enum Error {
     /// The text is not YAML, or a field has the wrong type.
     #[error(transparent)]
-    Yaml(#[from] serde_norway::Error),
+    Yaml(#[from] kontiki_yaml::Error),
     /// A `*-data` field is not base64.
     #[error(transparent)]
     Base64(#[from] base64::DecodeError),
@@ -158,7 +158,7 @@ impl Kubeconfig {
     /// # Errors
     /// The syntax is invalid, or a known field has the wrong type.
     pub fn parse(text: &[u8]) -> Result<Self, Error> {
-        Ok(serde_norway::from_slice(text)?)
+        Ok(kontiki_yaml::from_slice(text)?)
     }
 
     /// The context that `current-context` names, if it is defined.
@@ -265,15 +265,13 @@ impl Document {
     /// # Errors
     /// The syntax is invalid.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        Ok(Self(if text.trim().is_empty() { json!({}) } else { serde_norway::from_str(text)? }))
+        Ok(Self(if text.trim().is_empty() { json!({}) } else { kontiki_yaml::from_slice(text.as_bytes())? }))
     }
 
-    /// Serializes the document.
-    ///
-    /// # Errors
-    /// The YAML serializer fails.
-    pub fn to_yaml(&self) -> Result<String, Error> {
-        Ok(serde_norway::to_string(&self.0)?)
+    /// Serializes the document, quoting the strings that kubectl would read as another type.
+    #[must_use]
+    pub fn to_yaml(&self) -> String {
+        kontiki_yaml::encode(&self.0)
     }
 
     /// Adds or replaces a cluster, a user and a context that are all called `name`, and makes that context the current one.
@@ -367,7 +365,7 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
         });
         let mut once = Document::parse(&original.to_string()).unwrap();
         insert(&mut once).unwrap();
-        let mut twice = Document::parse(&once.to_yaml().unwrap()).unwrap();
+        let mut twice = Document::parse(&once.to_yaml()).unwrap();
         insert(&mut twice).unwrap();
         assert_eq!(once.0, twice.0);
         assert_eq!(once.0["current-context"], "dev");
@@ -385,7 +383,7 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
             let cluster = json!({ "server": "https://127.0.0.1:6443", "certificate-authority-data": "Y2E=" });
             assert_eq!(document.0["clusters"], json!([{ "name": "dev", "cluster": cluster }]));
             assert_eq!(document.0["users"][0]["user"], json!({ "client-certificate-data": "Y3J0", "client-key-data": "a2V5" }));
-            let (cluster, user) = Kubeconfig::parse(document.to_yaml().unwrap().as_bytes()).unwrap().resolve().unwrap();
+            let (cluster, user) = Kubeconfig::parse(document.to_yaml().as_bytes()).unwrap().resolve().unwrap();
             let decoded = [cluster.ca_certificates(&not_found), user.certificate(&not_found), user.key(&not_found)];
             assert_eq!(decoded.map(|pem| String::from_utf8(pem.unwrap().unwrap()).unwrap()), ["ca", "crt", "key"]);
         }
@@ -394,5 +392,13 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
     #[test]
     fn nothing_is_inserted_into_a_scalar() {
         assert!(matches!(insert(&mut Document::parse("text").unwrap()), Err(Error::NotAMap)));
+    }
+
+    #[test]
+    fn kubeconfigs_are_read_and_written_as_yaml_1_1() {
+        let text = "clusters: [{name: 'no', cluster: {insecure-skip-tls-verify: yes}}]";
+        assert!(Kubeconfig::parse(text.as_bytes()).unwrap().clusters[0].cluster.insecure_skip_tls_verify);
+        let written = Document::parse(text).unwrap().to_yaml();
+        assert!(written.contains("name: \"no\"") && written.contains("verify: true"), "{written}");
     }
 }

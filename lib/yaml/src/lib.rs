@@ -4,9 +4,10 @@ mod node;
 mod plain;
 mod rewrite;
 mod source;
+mod typed;
 mod write;
 
-use serde::de::{DeserializeSeed, Error};
+use serde::de::{DeserializeSeed, Error as _};
 use serde_json::Value;
 
 use self::{
@@ -14,6 +15,7 @@ use self::{
     source::Source,
 };
 pub use source::to_utf8;
+pub use typed::{Error, from_slice, from_slice_strict};
 pub use write::encode;
 
 /// Duplicate keys that are reported: each costs another pass over the document.
@@ -89,7 +91,7 @@ fn decode_json(text: &[u8]) -> Option<Document> {
 fn parse_first<'de, S: DeserializeSeed<'de>>(text: &'de [u8], seed: S) -> Result<S::Value, serde_norway::Error> {
     serde_norway::Deserializer::from_slice(text)
         .next()
-        .map_or_else(|| Err(Error::custom("no document")), |first| seed.deserialize(first))
+        .map_or_else(|| Err(serde_norway::Error::custom("no document")), |first| seed.deserialize(first))
 }
 
 /// Describes the duplicate keys that a pass has counted. The parsers reveal a position only in an error, so `fail` runs a pass that

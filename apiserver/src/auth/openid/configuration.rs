@@ -44,7 +44,7 @@ static ABOUT_USERS: LazyLock<Environment> = LazyLock::new(|| {
 pub enum ConfigError {
     /// It cannot be read.
     #[error("authentication configuration: {0}")]
-    Syntax(#[from] serde_norway::Error),
+    Syntax(#[from] kontiki_yaml::Error),
     /// It is of another kind.
     #[error("authentication configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
     Kind {
@@ -75,7 +75,7 @@ impl AuthenticationConfig {
     /// # Errors
     /// It is no AuthenticationConfiguration, or breaks its rules.
     pub fn parse(text: &[u8], own: &str) -> Result<Self, ConfigError> {
-        let file: File = serde_norway::from_slice(text)?;
+        let file: File = kontiki_yaml::from_slice_strict(text)?;
         let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
         if !VERSIONS.contains(&version) || file.kind != KIND {
             return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });

@@ -70,24 +70,22 @@ impl File {
 }
 
 fn parse(bytes: &[u8]) -> Result<Value, String> {
-    let text = decode_text(bytes).ok_or("the file is not UTF-8 or UTF-16 text")?;
-    let Some(document) = serde_norway::Deserializer::from_str(&text).next() else { return Ok(Value::Null) };
-    let mut yaml = serde_norway::Value::deserialize(document).map_err(|error| error.to_string())?;
-    yaml.apply_merge().map_err(|error| error.to_string())?;
-    let mut content = serde_json::to_value(yaml).map_err(|error| error.to_string())?;
+    let mut content = kontiki_yaml::decode(bytes)?.value;
+    restore_user_names(&mut content, bytes);
     normalize(&mut content);
     if content.is_object() || content.is_null() { Ok(content) } else { Err("the document is not a map".to_owned()) }
 }
 
-/// Windows PowerShell writes UTF-16 when output is redirected to a file.
-fn decode_text(bytes: &[u8]) -> Option<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+/// Released versions of Kontiki write a user name such as `no` without quotes. The typed parser keeps its text.
+fn restore_user_names(content: &mut Value, bytes: &[u8]) {
+    let Ok(typed) = kubeconfig::Kubeconfig::parse(bytes) else { return };
+    let users = typed.users.into_iter().enumerate().map(|(index, entry)| (format!("/users/{index}/name"), entry.name));
+    let contexts = typed.contexts.into_iter().enumerate();
+    let references = contexts.map(|(index, entry)| (format!("/contexts/{index}/context/user"), entry.context.user));
+    for (pointer, name) in users.chain(references) {
+        if let Some(field) = content.pointer_mut(&pointer) {
+            *field = Value::String(name);
+        }
     }
 }
 

@@ -18,7 +18,7 @@ const VERSIONS: [&str; 3] = [
 pub enum Error {
     /// It is no such file at all.
     #[error("cannot parse the CredentialProviderConfig")]
-    Format(#[from] serde_norway::Error),
+    Format(#[from] kontiki_yaml::Error),
     /// Values make no sense.
     #[error("{}", .0.join("; "))]
     Values(Vec<String>),
@@ -94,7 +94,7 @@ pub enum CacheType {
 
 /// Reads the programs, or tells all mistakes together.
 pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
-    let file: File = serde_norway::from_str(text)?;
+    let file: File = kontiki_yaml::from_slice_strict(text.as_bytes())?;
     let mut mistakes: Vec<String> = file.providers.iter().flat_map(mistakes).collect();
     if file.providers.is_empty() {
         mistakes.push("providers: at least one is required".to_owned());

@@ -35,13 +35,20 @@ fn write(directory: &TempDir, name: &str, content: impl AsRef<[u8]>) -> PathBuf 
 #[test]
 fn every_way_to_save_the_file_gives_the_same_settings() {
     let (directory, with_mark) = (directory(), format!("\u{feff}{KUBECONFIG}"));
-    let json = serde_json::to_string_pretty(&serde_norway::from_str::<serde_json::Value>(KUBECONFIG).unwrap()).unwrap();
+    let json = serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value).unwrap();
     let utf16 = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [KUBECONFIG.replace('\n', "\r\n"), with_mark, format!("---\n{KUBECONFIG}---\n"), json.replace("  ", "\t")];
     for content in texts.map(String::into_bytes).into_iter().chain([utf16]) {
         let config = Config::load(Some(&write(&directory, "config", content)), None).unwrap();
         assert_eq!([config.namespace, config.token], ["shop", "hunter2"]);
     }
+}
+
+#[test]
+fn unquoted_no_is_a_boolean_except_as_a_user_name() {
+    let directory = directory();
+    let text = KUBECONFIG.replace("ann", "no").replace("ca.crt", "ca.crt, insecure-skip-tls-verify: no");
+    assert_eq!(Config::load(Some(&write(&directory, "config", text)), None).unwrap().token, "hunter2");
 }
 
 #[test]

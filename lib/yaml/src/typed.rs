@@ -1,0 +1,288 @@
+//! Deserializes a configuration file into a typed value. Errors name the key. Pure.
+//!
+//! As in Go, null is an empty string, list, map or struct, or false. Unlike Kubernetes, a string field also accepts an unquoted
+//! number or boolean, and gets its text as written: Kontiki's releases have written and accepted such files, and the name of an
+//! encryption key, for example, must not change from `01` to `1`.
+
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{
+        self, DeserializeOwned, DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor,
+        value::{MapDeserializer, SeqDeserializer},
+    },
+};
+use serde_json::{Map, Value};
+
+use super::{decode, parse_first, to_utf8, unmarshal_error};
+
+/// A syntax error with its line, or an invalid value with its key.
+#[derive(Debug)]
+pub struct Error {
+    /// Such as `rules[0].level`; empty for the whole document.
+    key: String,
+    message: String,
+}
+
+impl From<String> for Error {
+    fn from(message: String) -> Self {
+        Self { key: String::new(), message }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.key.is_empty() { "" } else { ": " };
+        write!(formatter, "{}{separator}{}", self.key, self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl de::Error for Error {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self::from(message.to_string())
+    }
+}
+
+/// Deserializes the first document. The last of duplicate keys wins.
+///
+/// # Errors
+/// The syntax is invalid, or the document does not match `T`.
+pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
+    let document = decode(text)?;
+    T::deserialize(Field { value: &document.value, path: Vec::new(), text })
+}
+
+/// Like [`from_slice`], for the files that Kubernetes decodes strictly.
+///
+/// # Errors
+/// Those of [`from_slice`], and duplicate keys.
+pub fn from_slice_strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
+    let document = decode(text)?;
+    if !document.repeated.is_empty() {
+        return Err(unmarshal_error(&document.repeated).into());
+    }
+    T::deserialize(Field { value: &document.value, path: Vec::new(), text })
+}
+
+#[derive(Clone, Copy)]
+enum Step<'a> {
+    Key(&'a str),
+    Index(usize),
+}
+
+/// A decoded value and its position in the file `text`.
+struct Field<'a> {
+    value: &'a Value,
+    path: Vec<Step<'a>>,
+    text: &'a [u8],
+}
+
+impl<'a> Field<'a> {
+    fn child(&self, step: Step<'a>, value: &'a Value) -> Self {
+        Self { value, path: self.path.iter().copied().chain([step]).collect(), text: self.text }
+    }
+
+    /// Adds this field's key to an error, unless a nested field has added its own.
+    fn locate(&self, mut error: Error) -> Error {
+        if error.key.is_empty() {
+            let steps = self.path.iter().enumerate().map(|(depth, step)| match step {
+                Step::Key(key) if depth == 0 => (*key).to_owned(),
+                Step::Key(key) => format!(".{key}"),
+                Step::Index(index) => format!("[{index}]"),
+            });
+            error.key = steps.collect();
+        }
+        error
+    }
+
+    /// The scalar as it is written. `None` if it comes from a merge key.
+    fn source_text(&self) -> Option<String> {
+        let text = to_utf8(self.text).ok()?;
+        parse_first(&text, ScalarAt(&self.path)).ok().flatten()
+    }
+
+    fn visit_or<'de, V: Visitor<'de>>(self, if_null: &Value, visitor: V) -> Result<V::Value, Error> {
+        let value = if self.value.is_null() { if_null } else { self.value };
+        Field { value, path: self.path, text: self.text }.deserialize_any(visitor)
+    }
+}
+
+impl IntoDeserializer<'_, Error> for Field<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+impl<'de> Deserializer<'de> for Field<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let result: Result<V::Value, Error> = match self.value {
+            Value::Array(items) => {
+                let items = items.iter().enumerate().map(|(index, item)| self.child(Step::Index(index), item));
+                visitor.visit_seq(SeqDeserializer::<_, Error>::new(items))
+            }
+            Value::Object(members) => {
+                let members = members.iter().map(|(key, value)| (key.as_str(), self.child(Step::Key(key), value)));
+                visitor.visit_map(MapDeserializer::<_, Error>::new(members))
+            }
+            scalar => scalar.clone().deserialize_any(visitor).map_err(de::Error::custom),
+        };
+        result.map_err(|error| self.locate(error))
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if matches!(self.value, Value::Bool(_) | Value::Number(_))
+            && let Some(text) = self.source_text()
+        {
+            return visitor.visit_string::<Error>(text).map_err(|error| self.locate(error));
+        }
+        self.visit_or(&Value::String(String::new()), visitor)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_or(&Value::Bool(false), visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit_or(&Value::Array(Vec::new()), visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        // A derived struct would accept a list of its fields' values.
+        if self.value.is_array() {
+            return Err(self.locate(de::Error::invalid_type(Unexpected::Seq, &visitor)));
+        }
+        self.visit_or(&Value::Object(Map::new()), visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        _fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_map(visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.value.clone().deserialize_enum(name, variants, visitor).map_err(|error| self.locate(de::Error::custom(error)))
+    }
+
+    serde::forward_to_deserialize_any! {
+        i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char bytes byte_buf unit unit_struct tuple tuple_struct identifier
+        ignored_any
+    }
+}
+
+/// Finds the text of the scalar at a path.
+struct ScalarAt<'a>(&'a [Step<'a>]);
+
+impl<'de> DeserializeSeed<'de> for ScalarAt<'_> {
+    type Value = Option<String>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<String>, D::Error> {
+        if self.0.is_empty() { String::deserialize(deserializer).map(Some) } else { deserializer.deserialize_any(self) }
+    }
+}
+
+impl<'de> Visitor<'de> for ScalarAt<'_> {
+    type Value = Option<String>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a list or a map")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<String>, A::Error> {
+        let [Step::Index(index), rest @ ..] = self.0 else { return Ok(None) };
+        for _ in 0..*index {
+            items.next_element::<IgnoredAny>()?;
+        }
+        let found = items.next_element_seed(ScalarAt(rest))?.flatten();
+        while items.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(found)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Option<String>, A::Error> {
+        let [Step::Key(wanted), rest @ ..] = self.0 else { return Ok(None) };
+        let mut found = None;
+        while let Some(key) = members.next_key::<String>()? {
+            if key == *wanted {
+                found = members.next_value_seed(ScalarAt(rest))?;
+            } else {
+                members.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Default, PartialEq, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Entry {
+        name: String,
+        enabled: bool,
+        mode: Option<u32>,
+        items: Vec<Entry>,
+    }
+
+    fn parse(text: &str) -> Result<Entry, String> {
+        from_slice_strict(text.as_bytes()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn fields_are_yaml_1_1_and_null_is_empty() {
+        let expected = Entry { enabled: true, mode: Some(0o644), ..Entry::default() };
+        assert_eq!(parse("<<: {enabled: yes}\nmode: 0644\n---\n"), Ok(expected));
+        for empty in ["", "{name: null, enabled: null, mode: null, items: null}"] {
+            assert_eq!(parse(empty), Ok(Entry::default()));
+        }
+    }
+
+    #[test]
+    fn string_fields_keep_their_text() {
+        for name in ["no", "True", "01", "1_000", "1.10", "0x10"] {
+            assert_eq!(parse(&format!("items: [{{}}, {{name: {name}, mode: 1}}, {{}}]")).unwrap().items[1].name, name);
+        }
+    }
+
+    #[test]
+    fn errors_name_the_key_or_the_line() {
+        for (text, expected) in [
+            ("items: [{enabled: 'yes'}]", "items[0].enabled: invalid type: string"),
+            ("items: [{other: 1}]", "items[0]: unknown field `other`"),
+            ("items: [[a]]", "items[0]: invalid type: sequence"),
+            ("name: a\nname: b", "line 2: key \"name\" already set"),
+            ("name: a\nmode: b: c", "line 2"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}
