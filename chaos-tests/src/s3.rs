@@ -11,6 +11,8 @@ use crate::{
     process::Running,
 };
 
+/// SeaweedFS's default port for S3 over HTTP.
+pub const PORT: u16 = 8333;
 const ACCESS_KEY: &str = "test-access-key";
 const SECRET_KEY: &str = "test-secret-key";
 
@@ -40,7 +42,7 @@ impl S3 {
         command.args(["--mount", "sh", "-ec", &script]).current_dir(seaweedfs().context("no SeaweedFS: run `make end-to-end`")?);
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY).stderr(File::create(&log)?);
-        let server = Self { endpoint: format!("http://{GATEWAY}:8333"), _process: Running::start(&mut command)? };
+        let server = Self { endpoint: format!("http://{GATEWAY}:{PORT}"), _process: Running::start(&mut command)? };
         eventually(DEADLINE, "SeaweedFS responds", || server.request("GET", "", "").map(Some))
             .with_context(|| std::fs::read_to_string(&log).unwrap_or_default())?;
         Ok(server)

@@ -1,5 +1,7 @@
 //! Backups to a directory and to S3, and the restore of a whole cluster from them.
 
+mod s3_proxy;
+
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
@@ -161,6 +163,16 @@ pub fn s3(host: &Host) -> Result<()> {
     s3.request("PUT", "bucket", "")?;
     let foreign = ["bucket/prod/notes.txt".to_owned(), format!("bucket/prod/{OTHER_CLUSTER}")];
     foreign.iter().try_for_each(|path| s3.request("PUT", path, "foreign").map(drop))?;
+    let in_bucket = format!("--location {BUCKET}");
+    server.environment.push(("AWS_CHECKSUM_ALGORITHM", "none".to_owned()));
+    ensure!(server.kontiki(&format!("backup list {in_bucket}"))?.contains(OTHER_CLUSTER));
+    server.environment.pop();
+
+    // The remaining steps use HTTPS, through a proxy that requires checksums and rejects bulk deletion.
+    let (url, certificate) = s3_proxy::start()?;
+    server.environment.push(("AWS_ENDPOINT_URL", url));
+    server.fails(&format!("backup list {in_bucket}"), "certificate")?;
+    server.environment.push(("SSL_CERT_FILE", host.write("s3-ca.pem", certificate)?.display().to_string()));
     server.start(&format!("server --cluster-init {flags} --backup-interval 1s --backup-retention 2"))?;
     wait_healthy(&server, 1, 0)?;
     let manual = create(&server)?;
@@ -169,7 +181,6 @@ pub fn s3(host: &Host) -> Result<()> {
     server.stop(Signal::SIGKILL)?;
 
     // A restart continues the schedule: this one has no backup due.
-    let in_bucket = format!("--location {BUCKET}");
     let before = listed(&server, &in_bucket, "s2")?;
     ensure!(before.contains(&manual), "{before:?}");
     server.start(&format!("server --cluster-init {flags}"))?;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use futures::TryStreamExt;
 use object_store::{
     ClientConfigKey, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     path::Path as Key,
 };
 
@@ -49,8 +49,10 @@ impl fmt::Display for Url {
 
 impl Url {
     pub(super) fn client(&self) -> Result<AmazonS3> {
-        let mut builder = AmazonS3Builder::from_env()
+        let mut builder = builder_from_env()
             .with_bucket_name(&self.bucket)
+            // Not every server implements `DeleteObjects`.
+            .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() })
             // The default of 30 s would have to cover the whole download.
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h")
@@ -113,6 +115,22 @@ impl Url {
             file.write_all(&bytes).with_context(context)?;
         }
         Ok(())
+    }
+}
+
+/// Applies the `AWS_*` variables. Uploads carry a checksum, which Object Lock requires, unless `AWS_CHECKSUM_ALGORITHM` is `none`.
+fn builder_from_env() -> AmazonS3Builder {
+    const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
+    match std::env::var(CHECKSUM).as_deref() {
+        Err(_) | Ok("") => AmazonS3Builder::from_env().with_checksum_algorithm(Checksum::SHA256),
+        // object_store rejects this value, and a builder's setting cannot be unset.
+        Ok("none") => std::env::vars_os()
+            .filter_map(|(name, value)| {
+                let name = name.to_str().filter(|name| name.starts_with("AWS_") && *name != CHECKSUM)?;
+                Some((name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>().ok()?, value.into_string().ok()?))
+            })
+            .fold(AmazonS3Builder::new(), |builder, (key, value)| builder.with_config(key, value)),
+        Ok(_) => AmazonS3Builder::from_env(),
     }
 }
 
