@@ -8,6 +8,7 @@ mod certificates;
 mod explicit_flags;
 mod forming;
 mod members;
+mod preflight;
 mod refusals;
 mod released;
 mod scale;
@@ -26,6 +27,7 @@ use crate::wait;
 const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
     ("a_refused_join_names_its_cause_and_leaves_nothing", refusals::refused_joins),
+    ("a_node_refuses_to_start_without_a_cgroup_controller", preflight::missing_controllers),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),

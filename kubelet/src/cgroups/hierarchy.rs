@@ -282,6 +282,19 @@ mod tests {
     }
 
     #[test]
+    fn missing_controllers_are_found_in_both_versions() {
+        let missing = |mountinfo: &str| -> Vec<&'static str> {
+            let (version, mounted) = parse_mounts(mountinfo);
+            let hierarchies = Hierarchies { version, mounted, root: "node".into() };
+            hierarchies.missing_controllers().iter().map(|controller| controller.name).collect()
+        };
+        assert_eq!(missing(V1), ["pids"]);
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("cgroup.controllers"), "cpuset io pids\n").unwrap();
+        assert_eq!(missing(&format!("30 24 0:26 / {} rw - cgroup2 cgroup2 rw", root.path().display())), ["cpu", "memory"]);
+    }
+
+    #[test]
     fn a_process_has_a_group_unless_it_is_everybodys() {
         let first = "9:name=systemd:/user\n4:cpu,memory:/system.slice/kontiki.service\n0::/\n";
         let group = |text, version| own_group(text, version).map(|group| group.to_string_lossy().into_owned());

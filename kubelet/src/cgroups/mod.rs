@@ -6,6 +6,7 @@
 //! machine may lack.
 
 mod capacity;
+mod controllers;
 mod details;
 pub mod devices;
 mod driver;
@@ -17,5 +18,6 @@ pub mod table;
 mod usage;
 
 pub use capacity::{Capacity, available_memory, capacity, swap_space};
+pub use controllers::MissingController;
 pub use driver::CgroupDriver;
 pub use hierarchy::Hierarchies;

@@ -1,4 +1,4 @@
-//! Checks that the host can run a local cluster, and loads the kernel modules that it needs.
+//! Checks that the host can run a node or a local cluster, and loads the kernel modules that it needs.
 
 use std::{
     ffi::OsString,
@@ -8,15 +8,22 @@ use std::{
 };
 
 use anyhow::{Result, bail};
+use kontiki_kubelet::cgroups::Hierarchies;
 
-use super::cgroup::Hierarchies;
-
-/// Programs that a node runs, and the Debian package of each.
-const PROGRAMS: [(&str, &str); 2] = [("nft", "nftables"), ("ip", "iproute2")];
+/// Programs that a node runs, with the Debian and the RHEL package of each.
+const PROGRAMS: [(&str, &str, &str); 2] = [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
 /// The kernel loads further modules, such as those of nftables expressions, on first use.
 const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
 /// Searched after `PATH`, which has no `sbin` directories after a plain `su`.
 const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// A requirement that the host does not meet.
+pub struct Missing {
+    /// A noun phrase, such as "the program nft".
+    pub what: String,
+    /// How to get it.
+    pub remedy: String,
+}
 
 /// Fails unless the process runs as root.
 pub fn require_root() -> Result<()> {
@@ -30,20 +37,40 @@ pub fn require_root() -> Result<()> {
 pub fn check() -> Result<()> {
     require_root()?;
     let modprobe_output = load_modules();
-    let mut missing = Vec::new();
-    for (program, package) in PROGRAMS {
-        if !search_directories().any(|directory| directory.join(program).is_file()) {
-            missing.push(format!("the program {program} (Debian and Ubuntu: apt-get install {package})"));
-        }
-    }
+    let mut missing = missing_programs();
     let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     if !file_systems.lines().any(|line| line.ends_with("\toverlay")) {
-        missing.push(format!("the kernel's overlay file system ({modprobe_output})"));
+        missing.push(Missing { what: "the kernel's overlay file system".to_owned(), remedy: modprobe_output });
     }
-    if Hierarchies::mounted()?.roots().next().is_none() {
-        missing.push("cgroups (nothing of type cgroup or cgroup2 is mounted)".to_owned());
-    }
-    if missing.is_empty() { Ok(()) } else { bail!("this machine lacks:\n  - {}", missing.join("\n  - ")) }
+    missing.extend(missing_cgroups());
+    let lines: Vec<String> = missing.iter().map(|Missing { what, remedy }| format!("{what} ({remedy})")).collect();
+    if lines.is_empty() { Ok(()) } else { bail!("this machine lacks:\n  - {}", lines.join("\n  - ")) }
+}
+
+/// The programs that a node runs and that are not in [`search_path`].
+#[must_use]
+pub fn missing_programs() -> Vec<Missing> {
+    PROGRAMS
+        .into_iter()
+        .filter(|(program, ..)| !search_directories().any(|directory| directory.join(program).is_file()))
+        .map(|(program, debian, rhel)| Missing {
+            what: format!("the program {program}"),
+            remedy: format!("Debian and Ubuntu: apt-get install {debian}; RHEL: dnf install {rhel}"),
+        })
+        .collect()
+}
+
+/// The unavailable cgroup controllers among those that enforce pod limits.
+#[must_use]
+pub fn missing_cgroups() -> Vec<Missing> {
+    let Ok(hierarchies) = Hierarchies::detect("/") else {
+        let remedy = "mount -t cgroup2 cgroup2 /sys/fs/cgroup".to_owned();
+        return vec![Missing { what: "a mounted cgroup hierarchy".to_owned(), remedy }];
+    };
+    let controllers = hierarchies.missing_controllers().into_iter();
+    controllers
+        .map(|missing| Missing { what: format!("the {} cgroup controller", missing.name), remedy: missing.remedy })
+        .collect()
 }
 
 /// The `PATH` of a cluster's processes.

@@ -53,7 +53,8 @@ pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<
     }
 }
 
-/// Fails if pods of the other kind of runtime may be running: the kubelet would start them a second time.
+/// Fails if a required cgroup controller is missing, or if pods of the other kind of runtime may be running: the kubelet would
+/// start them a second time.
 pub(super) async fn start(
     options: &Options,
     configuration: &Configuration,
@@ -61,6 +62,9 @@ pub(super) async fn start(
     pod_ranges: watch::Receiver<Vec<PodRange>>,
     recorder: Recorder,
 ) -> Result<Runtime> {
+    if let Some(missing) = hierarchies.missing_controllers().first() {
+        bail!("pod limits cannot be enforced without the {} cgroup controller: {}", missing.name, missing.remedy);
+    }
     let (file, sandboxes) = (endpoint_file(&options.run_dir), options.run_dir.join("sandboxes"));
     let Some(endpoint) = configuration.runtime_endpoint.clone() else {
         if let Ok(previous) = fs::read_to_string(&file) {
