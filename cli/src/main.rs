@@ -51,6 +51,8 @@ enum Command {
     /// Run a worker node: kubelet, service proxy and DNS
     #[command(args_override_self = true, next_line_help = true)]
     Agent(Box<commands::agent::Arguments>),
+    /// Check that this machine can be a server or an agent, with a remedy for each problem
+    Doctor(commands::doctor::Arguments),
     /// Run a server or an agent as a systemd service
     #[command(subcommand)]
     Install(commands::install::Command),
@@ -179,6 +181,7 @@ fn main() -> ExitCode {
         }
         Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
+        Command::Doctor(arguments) => commands::doctor::run(arguments),
         Command::Install(command) => commands::install::run(&command, &Cli::command(), &matches).map(|()| ExitCode::SUCCESS),
         Command::Uninstall(arguments) => commands::install::uninstall(&arguments).map(|()| ExitCode::SUCCESS),
         Command::NodeShutdown(arguments) => commands::install::shut_down(&arguments).map(|()| ExitCode::SUCCESS),

@@ -28,6 +28,7 @@ const TESTS: &[(&str, Test)] = &[
     ("five_machines_serve_nginx_and_survive_the_first_server", forming::five_machines),
     ("a_refused_join_names_its_cause_and_leaves_nothing", refusals::refused_joins),
     ("a_node_refuses_to_start_without_a_cgroup_controller", preflight::missing_controllers),
+    ("doctor_reports_port_conflicts_but_not_a_running_node", preflight::doctor),
     ("servers_are_replaced_and_removed_without_losing_a_write", members::replace_and_remove),
     ("simulated_nodes_stay_ready_when_the_leader_is_killed", scale::leader_killed),
     ("a_reset_recovers_from_a_lost_quorum", members::reset),

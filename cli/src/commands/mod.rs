@@ -6,6 +6,7 @@ pub mod chaos;
 pub mod cluster;
 mod controller_flags;
 pub mod dashboard;
+pub mod doctor;
 pub mod down;
 pub mod image;
 pub mod install;

@@ -12,8 +12,8 @@ use kontiki_kubelet::cgroups::Hierarchies;
 
 /// Programs that a node runs, with the Debian and the RHEL package of each.
 const PROGRAMS: [(&str, &str, &str); 2] = [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
-/// The kernel loads further modules, such as those of nftables expressions, on first use.
-const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
+/// The modules that [`check`] loads. The kernel loads others, such as those of nftables expressions, on first use.
+pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
 /// Searched after `PATH`, which has no `sbin` directories after a plain `su`.
 const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 

@@ -1,0 +1,51 @@
+//! `kontiki doctor`: prints the preflight checks of this machine.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use anyhow::Result;
+use kontiki_deploy::output;
+use kontiki_node::{
+    doctor::{self, Finding, Options, Severity},
+    install::DATA_DIR,
+};
+
+/// Flags.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Role to check the machine for
+    #[arg(long, default_value = "server", value_parser = ["server", "agent"])]
+    role: String,
+    /// Pod network of the cluster
+    #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "direct", "wireguard"], env = "KONTIKI_POD_NETWORK")]
+    pod_network: String,
+    /// Pod CIDRs that firewalld must trust, separated by commas
+    #[arg(long, default_value = "10.244.0.0/16", value_delimiter = ',', env = "KONTIKI_CLUSTER_CIDR")]
+    cluster_cidr: Vec<String>,
+    /// Directory on the store's disk, for the fsync measurement
+    #[arg(long, default_value = DATA_DIR, env = "KONTIKI_DATA_DIR")]
+    data_dir: PathBuf,
+}
+
+/// Exits with 1 if a check fails. Warnings do not affect the status.
+pub fn run(arguments: Arguments) -> Result<ExitCode> {
+    let options = Options {
+        is_server: arguments.role == "server",
+        uses_wireguard: arguments.pod_network == "wireguard",
+        pod_cidrs: arguments.cluster_cidr,
+        data_dir: arguments.data_dir,
+    };
+    let findings = super::runtime()?.block_on(doctor::run(&options))?;
+    for Finding { check, severity, message, remedy } in &findings {
+        let label = match severity {
+            Severity::Ok => "ok",
+            Severity::Warning => "warning",
+            Severity::Failure => "FAILED",
+        };
+        output::line(format_args!("{label:8} {check}: {message}"))?;
+        if let Some(remedy) = remedy {
+            output::line(format_args!("         fix: {remedy}"))?;
+        }
+    }
+    let has_failed = findings.iter().any(|finding| finding.severity == Severity::Failure);
+    Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}

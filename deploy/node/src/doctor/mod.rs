@@ -1,0 +1,74 @@
+//! `kontiki doctor`: checks whether this machine can be a server or an agent, with a remedy for each problem.
+//!
+//! `observe` collects facts, and `checks` turns them into findings with pure functions. Neither changes the machine: they load
+//! no module, bind no port and leave no file.
+
+mod checks;
+mod firewalld;
+mod observe;
+mod ports;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+
+/// The intended use of the machine.
+pub struct Options {
+    /// Adds the control plane's ports and the store's disk to the checks of a node.
+    pub is_server: bool,
+    /// Adds the port and the kernel module of `--pod-network wireguard`.
+    pub uses_wireguard: bool,
+    /// The CIDRs that a firewall must trust.
+    pub pod_cidrs: Vec<String>,
+    /// Selects the disk to measure. It need not exist.
+    pub data_dir: PathBuf,
+}
+
+/// How a finding affects a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// The check passed.
+    Ok,
+    /// A node starts but may malfunction, or the check was inconclusive.
+    Warning,
+    /// A node cannot start or cannot do its job.
+    Failure,
+}
+
+/// One result of a check.
+#[derive(Debug)]
+pub struct Finding {
+    /// The check's name. A check has one finding for each problem, or one that is ok.
+    pub check: &'static str,
+    /// Only a failure affects the exit status.
+    pub severity: Severity,
+    /// What was observed.
+    pub message: String,
+    /// Present unless the check passed.
+    pub remedy: Option<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, severity: Severity::Ok, message: message.into(), remedy: None }
+    }
+
+    fn warning(check: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { check, severity: Severity::Warning, message: message.into(), remedy: Some(remedy.into()) }
+    }
+
+    fn failure(check: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { severity: Severity::Failure, ..Self::warning(check, message, remedy) }
+    }
+}
+
+/// Runs every check. Fails only without root. Blocks its thread while it measures the disk.
+pub async fn run(options: &Options) -> Result<Vec<Finding>> {
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "the checks need root, to inspect ports and the firewall: run this command with sudo"
+    );
+    Ok(checks::all(options, &observe::facts(options).await))
+}
