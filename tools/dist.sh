@@ -4,7 +4,7 @@
 #   tools/dist.sh BINARY DIRECTORY
 #
 # KONTIKI_MAINTAINER sets the package's Maintainer field. SOURCE_DATE_EPOCH sets the files' time; the last commit's by default.
-# DPKG_DEB_COMPRESSOR_TYPE replaces xz.
+# DPKG_DEB_COMPRESSOR_TYPE replaces xz. KONTIKI_GLIBC_MAX is the newest glibc that the binary may need; 2.34 by default.
 set -euo pipefail
 shopt -s inherit_errexit
 umask 022
@@ -90,12 +90,25 @@ CONTROL
   dpkg-deb --root-owner-group -Z"${DPKG_DEB_COMPRESSOR_TYPE:-xz}" --build "$tree" "$output/$1" >/dev/null
 }
 
+# Searches the whole file, because the embedded shim has version requirements of its own. Packed relocations need 2.36.
+check_glibc() {
+  local allowed=${KONTIKI_GLIBC_MAX:-2.34} needed
+  needed=$(LC_ALL=C grep -aoE 'GLIBC_(2\.[0-9]+|ABI_DT_RELR)' "$work/kontiki" | sed 's/GLIBC_//; s/ABI_DT_RELR/2.36/' | sort -V | tail -n 1)
+  if ! printf '%s\n' "$needed" "$allowed" | sort -V --check=quiet; then
+    echo "$binary or its embedded shim needs glibc $needed, and the packages must run on $allowed" >&2
+    readelf --dyn-syms --wide "$work/kontiki" | grep -o "[^ ]*@GLIBC_$needed" >&2 || true
+    echo "build on Debian 12, define the symbols in cli/src/glibc.rs, or set KONTIKI_GLIBC_MAX=$needed" >&2
+    exit 1
+  fi
+}
+
 strip -o "$work/kontiki" "$binary"
 chmod 755 "$work/kontiki"
 if [[ $(readelf --dynamic "$work/kontiki") == *libstdc++* ]]; then
   echo "$1 links the C++ runtime dynamically; see cli/build.rs" >&2
   exit 1
 fi
+check_glibc
 tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb
 pack_tarball "$tarball"
 pack_deb "$deb"

@@ -7,6 +7,7 @@ mod code_pages;
 mod commands;
 mod config_file;
 mod flags;
+mod glibc;
 mod help;
 #[cfg(test)]
 mod reference;
