@@ -2,7 +2,7 @@
 # Builds RocksDB's static library once into a cache folder and prints that folder.
 #
 # RocksDB is 350 C++ files: minutes of compiling that cargo would repeat for each profile and each
-# target directory. The folder's name holds the version and the flags, so a change of either builds
+# target directory. The folder's name holds the version, the flags and the CRC32C dispatch, so a change of any builds
 # a new one and an old one is never linked by mistake. `librocksdb-sys` links what lies there when
 # ROCKSDB_LIB_DIR and ROCKSDB_STATIC are set; without them it builds its bundled copy as usual.
 # Most of that time goes into reading the same headers again for each file: here some twenty files at a time are one, as
@@ -15,10 +15,8 @@ sys_version=$(awk '/^name = "librocksdb-sys"/ {getline; gsub(/version = |"/, "")
 compiler=c++
 clang=$(command -v clang++ || ls /usr/bin/clang++-[0-9]* 2>/dev/null | sort -V | tail -n 1 || true)
 [ -n "$clang" ] && compiler=$clang
-# CRC32C in hardware: every x86-64 made since 2010 has these instructions.
-flags=
-[ "$(uname -m)" = x86_64 ] && flags='-Ctarget-feature=+sse4.2,+pclmulqdq'
-key=$(printf '%s' "$compiler|$flags|lz4|O2|together" | sha256sum | cut -c1-12)
+dispatch=$here/tools/rocksdb-crc32c.cc
+key=$(printf '%s' "$compiler|lz4|O2|together" | cat - "$dispatch" | sha256sum | cut -c1-12)
 cache=${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}
 folder=$cache/rocksdb-$sys_version-$key
 
@@ -31,6 +29,11 @@ if [ ! -f "$folder/librocksdb.a" ]; then
   manifest=$(cd "$here" && cargo metadata --quiet --format-version 1 --locked | grep -o '"[^"]*/librocksdb-sys-[^"/]*/Cargo.toml"' | head -n 1 | tr -d '"')
   cp -r "$(dirname "$manifest")" "$work/sys"
   grep . "$work/sys/rocksdb_lib_sources.txt" | grep -v build_version | sed 's/.*/#include "&"/' | split --lines 22 --additional-suffix .cc - "$work/sys/rocksdb/together-"
+  # Everything is compiled for the baseline instruction set, and CRC32C selects faster instructions at run time.
+  if [ "$(uname -m)" = x86_64 ]; then
+    sed -i '\|"util/crc32c.cc"|d' "$work"/sys/rocksdb/together-*
+    cp "$dispatch" "$work/sys/rocksdb/together-crc32c.cc"
+  fi
   (cd "$work/sys/rocksdb" && ls together-*) >"$work/sys/rocksdb_lib_sources.txt"
   cat >"$work/Cargo.toml" <<TOML
 [package]
@@ -48,7 +51,7 @@ opt-level = 2
 TOML
   : >"$work/src/lib.rs"
   (cd "$work" && env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC -u CARGO_TARGET_DIR \
-    CXX="$compiler" RUSTFLAGS="$flags" cargo build --release --quiet --target-dir "$work/target" >&2)
+    CXX="$compiler" RUSTFLAGS='' cargo build --release --quiet --target-dir "$work/target" >&2)
   built=$(find "$work/target/release/build" -name librocksdb.a | head -n 1)
   mkdir -p "$folder"
   cp "$built" "$folder/librocksdb.a.$$"

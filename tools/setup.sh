@@ -35,9 +35,10 @@ if [[ $task =~ ^(test|vm)$ ]]; then
   need "${CHROMIUM:-chromium}" chromium
 fi
 [[ ! $task =~ ^(dist|vm)$ ]] || need dpkg-shlibdeps dpkg-dev
-# The virtual machine test runs only as root on x86-64.
+# The tests under QEMU run only as root on x86-64.
 if [ "$task" = vm ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
   need qemu-system-x86_64 qemu-system-x86
+  need qemu-x86_64 qemu-user
   need mmdebstrap mmdebstrap
   need mke2fs e2fsprogs
   need dnsmasq dnsmasq-base

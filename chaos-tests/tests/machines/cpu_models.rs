@@ -1,0 +1,40 @@
+//! A server on x86-64 CPUs that lack optional instructions, emulated by qemu-user.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{host::Host, machine::Machine};
+use nix::sys::signal::Signal;
+
+use crate::wait;
+
+const QEMU: &str = "/usr/bin/qemu-x86_64";
+/// The baseline instruction set; SSE 4.2 without PCLMULQDQ, as in Proxmox's default; and both.
+const MODELS: [&str; 3] = ["qemu64,-pni,-cx16,-lahf-lm", "Nehalem,+aes", "Westmere"];
+
+/// An unoptimized binary is too slow under emulation.
+pub fn skip_reason() -> Option<&'static str> {
+    let is_release_test = std::env::var_os("KONTIKI_TEST_FULL_SIZE").is_some();
+    let can_run = cfg!(target_arch = "x86_64") && is_release_test && Path::new(QEMU).exists();
+    (!can_run).then_some("needs the tuned binary and qemu-user, which `make test-release` provides on x86-64")
+}
+
+/// Each model selects another CRC32C implementation, and reads the data that the previous models wrote.
+pub fn restarts(host: &Host) -> Result<()> {
+    let mut machine = Machine::new(host, "server", 1)?;
+    let binary = std::mem::replace(&mut machine.binary, "/run/emulated".into());
+    let kubectl = machine.kubectl()?;
+    for (index, model) in MODELS.into_iter().enumerate() {
+        let script = format!("#!/bin/sh\nexec {QEMU} -cpu {model} \"{}\" \"$@\"", binary.display());
+        machine.shell(&format!("echo '{script}' > /run/emulated; chmod +x /run/emulated"))?;
+        machine.start("server --cluster-init --disable-agent")?;
+        wait(&format!("the server is ready on {model}"), || kubectl.run(&["get", "--raw", "/readyz"]))
+            .with_context(|| machine.log())?;
+        kubectl.run(&["create", "namespace", &format!("model-{index}")])?;
+        let namespaces = kubectl.run(&["get", "namespaces"])?;
+        ensure!(namespaces.matches("model-").count() == index + 1, "{model}: {namespaces}");
+        machine.stop(Signal::SIGTERM)?;
+        ensure!(!machine.log().contains("Illegal instruction"), "{model}: {}", machine.log());
+    }
+    Ok(())
+}
