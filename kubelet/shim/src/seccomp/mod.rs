@@ -166,6 +166,16 @@ mod tests {
     }
 
     #[test]
+    fn every_system_call_number_has_a_name() {
+        // The gaps are unassigned, or on x86-64 the module calls that Linux 2.6 removed.
+        let assigned = if cfg!(target_arch = "aarch64") { vec![0..=243, 260..=294] } else { vec![0..=173, 175..=176, 179..=334] };
+        let named: Vec<u32> = numbers::by_name().into_values().collect();
+        for number in assigned.into_iter().flatten().chain(424..=469) {
+            assert!(named.contains(&number), "{number}");
+        }
+    }
+
+    #[test]
     fn names_have_this_architectures_numbers() {
         let numbers = numbers::by_name();
         assert_eq!(numbers["execve"], u32::try_from(libc::SYS_execve).unwrap());

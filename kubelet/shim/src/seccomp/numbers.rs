@@ -32,11 +32,12 @@ const RECENT: [(&str, i64); 19] = [
     ("file_setattr", 469),
 ];
 
-/// One that the C library's constants do not have at all, and that has another number everywhere.
+/// Calls below 424 that the `libc` crate has no constant for on this architecture.
 #[cfg(target_arch = "x86_64")]
-const IO_PGETEVENTS: (&str, i64) = ("io_pgetevents", 333);
+const WITHOUT_CONSTANT: [(&str, i64); 1] = [("io_pgetevents", 333)];
 #[cfg(target_arch = "aarch64")]
-const IO_PGETEVENTS: (&str, i64) = ("io_pgetevents", 292);
+const WITHOUT_CONSTANT: [(&str, i64); 5] =
+    [("renameat", 38), ("sync_file_range", 84), ("getrlimit", 163), ("setrlimit", 164), ("io_pgetevents", 292)];
 
 /// The table.
 pub fn by_name() -> BTreeMap<&'static str, u32> {
@@ -94,6 +95,6 @@ pub fn by_name() -> BTreeMap<&'static str, u32> {
     #[cfg(not(target_arch = "x86_64"))]
     let own: [(&str, libc::c_long); 0] = [];
     let constants = common.into_iter().chain(own).map(|(name, number)| (name.trim_start_matches("SYS_"), number));
-    let all = constants.chain(RECENT).chain([IO_PGETEVENTS]);
+    let all = constants.chain(RECENT).chain(WITHOUT_CONSTANT);
     all.filter_map(|(name, number)| Some((name, u32::try_from(number).ok()?))).collect()
 }
