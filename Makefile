@@ -35,7 +35,7 @@ down:
 build: setup
 	@$(BUILD_TUNED) -p kontiki
 
-# A tarball and a Debian package of the tuned binary, with checksums.
+# A tarball, a Debian package and an RPM package of the tuned binary, with checksums.
 dist: setup-dist build
 	tools/dist.sh $(RELEASE) $(TARGET:$(CURDIR)/%=%)/dist
 

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Packs a kontiki binary for this machine into a tarball and a Debian package, with checksums.
+# Packs a kontiki binary for this machine into a tarball, a Debian package and an RPM package, with checksums.
 #
 #   tools/dist.sh BINARY DIRECTORY
 #
 # KONTIKI_MAINTAINER sets the package's Maintainer field. SOURCE_DATE_EPOCH sets the files' time; the last commit's by default.
-# DPKG_DEB_COMPRESSOR_TYPE replaces xz. KONTIKI_GLIBC_MAX is the newest glibc that the binary may need; 2.34 by default.
+# DPKG_DEB_COMPRESSOR_TYPE replaces xz in both packages: gzip, zstd or none.
+# KONTIKI_GLIBC_MAX is the newest glibc that the binary may need; 2.34 by default.
 set -euo pipefail
 shopt -s inherit_errexit
 umask 022
 root=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
 [[ $# = 2 && -f $1 && -x $1 ]] || { echo "usage: tools/dist.sh BINARY DIRECTORY" >&2 && exit 2; }
-for program in strip readelf dpkg-deb dpkg-shlibdeps; do
-  command -v "$program" >/dev/null || { echo "packing needs $program (Debian and Ubuntu: apt-get install dpkg-dev)" >&2 && exit 1; }
+for program in strip readelf dpkg-deb dpkg-shlibdeps rpmbuild; do
+  command -v "$program" >/dev/null || { echo "packing needs $program (Debian and Ubuntu: apt-get install dpkg-dev rpm)" >&2 && exit 1; }
 done
 binary=$(realpath "$1")
 mkdir -p "$2"
@@ -90,6 +91,22 @@ CONTROL
   dpkg-deb --root-owner-group -Z"${DPKG_DEB_COMPRESSOR_TYPE:-xz}" --build "$tree" "$output/$1" >/dev/null
 }
 
+pack_rpm() {
+  local tree=$work/rpm
+  local -A payloads=([xz]=w6.xzdio [gzip]=w6.gzdio [zstd]=w3.zstdio [none]=w0.gzdio)
+  fill_prefix "$tree/usr" /usr
+  completion bash "$tree/usr/share/bash-completion/completions/kontiki"
+  completion zsh "$tree/usr/share/zsh/site-functions/_kontiki"
+  completion fish "$tree/usr/share/fish/vendor_completions.d/kontiki.fish"
+  cp "$root"/tools/deb/{postinst,prerm,postrm} "$tree/"
+  rpmbuild -bb --quiet --dbpath "$work/rpmdb" --define "_topdir $work/rpmbuild" --define "_tmppath $work" \
+    --define "kontiki_version ${version/-/\~}" --define "kontiki_files $tree" \
+    --define "_binary_payload ${payloads[${DPKG_DEB_COMPRESSOR_TYPE:-xz}]}" --define '_buildhost localhost' \
+    --define 'use_source_date_epoch_as_buildtime 1' --define 'clamp_mtime_to_source_date_epoch 1' \
+    "$root/tools/kontiki.spec" >&2
+  mv "$work"/rpmbuild/RPMS/*/*.rpm "$output/$1"
+}
+
 # Searches the whole file, because the embedded shim has version requirements of its own. Packed relocations need 2.36.
 check_glibc() {
   local allowed=${KONTIKI_GLIBC_MAX:-2.34} needed
@@ -109,8 +126,9 @@ if [[ $(readelf --dynamic "$work/kontiki") == *libstdc++* ]]; then
   exit 1
 fi
 check_glibc
-tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb
+tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb rpm=kontiki-$version-1.$(uname -m).rpm
 pack_tarball "$tarball"
 pack_deb "$deb"
-(cd "$output" && sha256sum "$tarball.tar.gz" "$deb" >SHA256SUMS)
-printf '%s\n' "$2/$tarball.tar.gz" "$2/$deb" "$2/SHA256SUMS"
+pack_rpm "$rpm"
+(cd "$output" && sha256sum "$tarball.tar.gz" "$deb" "$rpm" >SHA256SUMS)
+printf '%s\n' "$2/$tarball.tar.gz" "$2/$deb" "$2/$rpm" "$2/SHA256SUMS"

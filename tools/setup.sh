@@ -34,7 +34,10 @@ if [[ $task =~ ^(test|vm)$ ]]; then
   need ps procps
   need "${CHROMIUM:-chromium}" chromium
 fi
-[[ ! $task =~ ^(dist|vm)$ ]] || need dpkg-shlibdeps dpkg-dev
+if [[ $task =~ ^(dist|vm)$ ]]; then
+  need dpkg-shlibdeps dpkg-dev
+  need rpmbuild rpm
+fi
 # The tests under QEMU run only as root on x86-64.
 if [ "$task" = vm ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
   need qemu-system-x86_64 qemu-system-x86
