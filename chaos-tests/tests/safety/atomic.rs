@@ -17,6 +17,7 @@ use crate::wait;
 pub const TESTS: &[(&str, Test)] = &[
     ("older_claims_and_volumes_keep_their_data", older_claims_and_volumes_keep_their_data),
     ("namespace_and_crd_go_unless_another_client_uses_them", namespace_and_crd),
+    ("new_objects_that_another_client_has_used_stay", used_by_another_client),
     ("repeated_hangups_do_not_stop_the_undo", repeated_hangups),
 ];
 
@@ -79,6 +80,22 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     let objects = [adopter, set(1, json!({}))];
     contains(&Stuck::start(host, "", &objects)?.interrupt()?, &format!("would release persistentvolume/{name}"))?;
     apply(host, &objects)?;
+    has_data(host, "db-0")
+}
+
+fn used_by_another_client(host: &Host) -> Result<()> {
+    one_node(host)?;
+    let maps = ["db", "settings"].map(|name| object("v1", "ConfigMap", name, json!({})));
+    let stuck = Stuck::start(host, "", &[&maps[..], &[claim("data-db-0")]].concat())?;
+    let mut set = database(&json!({}));
+    set["spec"]["template"]["spec"]["containers"][0]["envFrom"] = json!([{ "configMapRef": { "name": "settings" } }]);
+    start_database(host, &set)?;
+    run(host, "scale statefulset/db --replicas=0")?;
+    run(host, "wait --for=delete pod/db-0 --timeout=2m")?;
+    let report = stuck.interrupt()?;
+    contains(&report, "configmap/db deleted")?;
+    contains(&report, "configmap/settings not undone: statefulset.apps/db refers to it")?;
+    run(host, "scale statefulset/db --replicas=1")?;
     has_data(host, "db-0")
 }
 

@@ -312,7 +312,7 @@ impl<'a> Writer<'a> {
                 result => return result,
             }
             let current = requests::read(self.session, object).await?.context("it was deleted")?;
-            ensure!(!ownership::is_changed_by_client(&live.value, &current.value), "another client has changed it");
+            ensure!(!ownership::has_client_gained_fields(&live.value, &current.value), "another client has changed it");
             live = current;
         }
     }

@@ -97,6 +97,24 @@ pub fn mentions(value: &Value, name: &str) -> bool {
     }
 }
 
+/// Whether a pod spec anywhere in `value` refers to this claim, ConfigMap, Secret or ServiceAccount.
+pub fn refers_to(value: &Value, object: &Object) -> bool {
+    let fields: &[&str] = match object.resource.kind.as_str() {
+        CLAIM => &["claimName"],
+        "ConfigMap" => &["configMap", "configMapRef", "configMapKeyRef"],
+        "Secret" => &["secret", "secretName", "secretRef", "secretKeyRef", "imagePullSecrets"],
+        _ => &["serviceAccountName"],
+    };
+    match value {
+        Value::Object(members) => {
+            fields.iter().any(|field| mentions(&value[field], object.name()))
+                || members.values().any(|one| refers_to(one, object))
+        }
+        Value::Array(list) => list.iter().any(|item| refers_to(item, object)),
+        _ => false,
+    }
+}
+
 impl Cascade<'_> {
     /// The error is the reason to keep the object.
     pub fn plan(&self, object: &Object) -> Result<Deletion, String> {

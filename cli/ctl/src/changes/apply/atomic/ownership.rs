@@ -59,13 +59,18 @@ pub fn contains(whole: &Value, part: &Value) -> bool {
 
 /// Whether a client has changed the object since it was `earlier`. Controllers add fields and finalizers, and scale.
 pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
-    let (mut expected, finalizers) = (content(earlier), FieldSet::of(&[&["metadata", "finalizers"]]));
+    let mut expected = content(earlier);
     meta::remove(&mut expected, "finalizers");
     if entries(live).iter().any(|entry| is_system(entry) && entry["subresource"] == "scale") {
         expected["spec"]["replicas"] = Value::Null;
     }
-    let has_gained = |entry: &Value| !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty();
-    !contains(live, &expected) || clients(live).any(has_gained)
+    !contains(live, &expected) || has_client_gained_fields(earlier, live)
+}
+
+/// Whether a client owns a field, other than a finalizer, that it did not own `earlier`.
+pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
+    let finalizers = FieldSet::of(&[&["metadata", "finalizers"]]);
+    clients(live).any(|entry| !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty())
 }
 
 /// Whether another manager has since applied the same value to a field of `manager`, which leaves no trace in the content.

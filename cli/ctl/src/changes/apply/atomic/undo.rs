@@ -48,6 +48,8 @@ pub struct Undo<'a> {
     undone: HashSet<String>,
     new_volumes: HashSet<String>,
     terminating: Vec<Object>,
+    /// The UIDs of the claims that a scheduled pod was seen to refer to.
+    used_claims: HashSet<String>,
     /// Why each write is not undone, by its index in the journal.
     remaining: BTreeMap<usize, String>,
     /// Describes the objects that controllers created for the apply and that stay.
@@ -85,6 +87,7 @@ impl<'a> Undo<'a> {
             undone: HashSet::new(),
             new_volumes: journal.writes.iter().filter(is_new_volume).map(|write| write.after.name().to_owned()).collect(),
             terminating: Vec::new(),
+            used_claims: HashSet::new(),
             remaining: (0..journal.writes.len()).map(|index| (index, "interrupted".to_owned())).collect(),
             leftovers: BTreeSet::new(),
             last_response: Instant::now(),
@@ -176,7 +179,13 @@ impl<'a> Undo<'a> {
     async fn cascade(&mut self, object: &Object) -> Result<Cascade<'_>> {
         let scope = Scope::of(object);
         if !self.inventories.contains_key(&scope) {
-            self.inventories.insert(scope.clone(), Inventory::read(self.session, &scope).await?);
+            let inventory = Inventory::read(self.session, &scope).await?;
+            let is_scheduled = |pod: &&Object| pod.value["spec"]["nodeName"].is_string();
+            let is_used = |claim: &&Object| {
+                inventory.of_kind("Pod").filter(is_scheduled).any(|pod| cascade::refers_to(&pod.value["spec"]["volumes"], claim))
+            };
+            self.used_claims.extend(inventory.of_kind(CLAIM).filter(is_used).map(|claim| claim.uid().to_owned()));
+            self.inventories.insert(scope.clone(), inventory);
         }
         let (inventory, baseline) = (&self.inventories[&scope], &self.journal.baseline);
         Ok(Cascade { inventory, baseline, undone: &self.undone, new_volumes: &self.new_volumes })
@@ -259,6 +268,9 @@ impl<'a> Undo<'a> {
             self.check_unused(&live).await?;
         }
         let deletion = self.cascade(&live).await?.plan(&live).map_err(Error::msg)?;
+        if phase(write) == 2 {
+            self.check_no_other_user(&live).await?;
+        }
         // Orphaned pods that cannot be deleted would run without their controller.
         for dependent in deletion.generated.iter().filter(|one| deletion.orphans && readiness::is_workload(&one.resource)) {
             self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() }).await?;
@@ -285,6 +297,20 @@ impl<'a> Undo<'a> {
                 ensure!(!cascade::mentions(&live.value["spec"], object.name()), "{} refers to it", workload.reference());
             }
         }
+        Ok(())
+    }
+
+    /// Fails if another client's object refers to this one, or if only another client can have caused a claim's provisioning.
+    async fn check_no_other_user(&mut self, object: &Object) -> Result<()> {
+        let Cascade { inventory, undone, .. } = self.cascade(object).await?;
+        let is_foreign = |other: &&Object| !undone.contains(other.uid()) && ownership::clients(&other.value).next().is_some();
+        if let Some(user) =
+            inventory.objects.iter().filter(is_foreign).find(|other| cascade::refers_to(&other.value["spec"], object))
+        {
+            bail!("{} refers to it", user.reference());
+        }
+        let is_provisioned = text(&object.value, "/spec/volumeName") == format!("pvc-{}", object.uid());
+        ensure!(!is_provisioned || self.used_claims.contains(object.uid()), "another client may have written to its volume");
         Ok(())
     }
 
