@@ -118,6 +118,8 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     // There may be billions of replicas: those that are there count, and as many vacant places as are filled at once.
     let vacant: Vec<i64> = range.filter(|number| !kept.contains_key(number)).take(BURST_MAX).collect();
     let mut wanted: BTreeMap<i64, Option<Arc<Pod>>> = kept.into_iter().map(|(number, pod)| (number, Some(pod))).collect();
+    // An update has to see every missing pod above the one that it replaces.
+    let is_complete = vacant.len() < BURST_MAX;
     wanted.extend(vacant.into_iter().map(|number| (number, None)));
     plan.again =
         seen.pods.iter().filter_map(|pod| pod.available_in(set.spec.min_ready_seconds, seen.now)).min().map(Duration::from_secs);
@@ -132,7 +134,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     if reduce(seen, &mut plan, &wanted, &condemned, ordered) && ordered {
         return plan;
     }
-    if set.spec.update_strategy["type"] != "OnDelete" {
+    if is_complete && set.spec.update_strategy["type"] != "OnDelete" {
         update(seen, &mut plan, &wanted);
     }
     plan
