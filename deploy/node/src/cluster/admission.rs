@@ -75,7 +75,7 @@ pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Tim
         // A former server's name passes to a new server, which holds all the keys anyway.
         Some(record) if record.role == Role::Server && role == Role::Server => {
             let has_run = record.expires.is_some();
-            !is_member(record) && (has_run || now.duration_since(record.joined) > RESERVATION)
+            !is_member(record) && (has_run || record.address == address || now.duration_since(record.joined) > RESERVATION)
         }
         Some(record) => !owners.node_exists && now.duration_since(record.joined) > RESERVATION,
         None => !owners.node_exists,
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_name_goes_only_to_its_owner_or_once_it_is_free() {
         use Role::{Agent, Server};
-        let (agent, joining) = (record(Agent, 2), record(Server, 2));
+        let (agent, joining, lost) = (record(Agent, 2), record(Server, 2), record(Server, 1));
         let server = NodeRecord { expires: Some(at(99)), ..joining.clone() };
         // The machine is at address 1 and asks for the name `a`.
         let cases = [
@@ -176,6 +176,7 @@ mod tests {
             ("a server's that has no Node", Agent, "new", None, false, vec![member("a", 1)], 9, false),
             ("a server's elsewhere", Server, "new", Some(&server), true, vec![member("a", 2)], 9, false),
             ("a joining server's", Server, "new", Some(&joining), false, vec![], 0, false),
+            ("a joining server's at its own address", Server, "new", Some(&lost), false, vec![], 0, true),
             ("a learner's", Server, "new", Some(&joining), false, vec![member("", 2)], 9, false),
             ("its own before it lost its disk", Server, "new", Some(&server), true, vec![member("a", 1)], 9, true),
             ("a former server's", Server, "new", Some(&server), true, vec![member("b", 3)], 0, true),
