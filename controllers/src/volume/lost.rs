@@ -30,6 +30,8 @@ context!(Context reads claims, volumes, nodes);
 
 /// How often a directory is checked: a disk can be replaced without any change of its Node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// For a Ready node that does not respond, as after a restore until its kubelet has started.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the controller.
@@ -65,7 +67,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let is_included = |node: &Arc<Node>| placement.includes(&node.metadata.name, &node.metadata.labels);
     let loss = match provisioned_on.and_then(|name| context.nodes.get("", name)) {
         Some(node) => {
-            let Some(exists) = directory_exists(&context, &node, &key.name).await else { return Ok(again) };
+            let Some(exists) = directory_exists(&context, &node, &key.name).await else {
+                return Ok(if is_ready(&node) { Some(RETRY_INTERVAL) } else { again });
+            };
             (!exists).then(|| {
                 ("DirectoryGone", format!("the directory of volume {} is missing on node {}", key.name, node.metadata.name))
             })

@@ -42,7 +42,7 @@ pub fn sample(name: &str) -> Result<timeline::Observed> {
         Ok(ApiState {
             nodes: nodes.iter().map(|node| (node.metadata.name.clone(), node.is_ready())).collect(),
             unready: pods.iter().filter(|pod| !pod.is_ready() && !pod.has_terminated()).count(),
-            failing: pods.iter().filter_map(Object::pod_failure).count(),
+            failing: pods.iter().filter_map(|pod| pod.pod_failure(Timestamp::now())).count(),
         })
     });
     Ok(timeline::Observed { host, api: api.ok() })

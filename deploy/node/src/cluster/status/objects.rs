@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use kontiki_api::node_volume::NodeVolume;
 use serde::Deserialize;
 use serde_json::Value;
@@ -77,8 +78,9 @@ pub struct Status {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Condition {
+    last_transition_time: Option<Timestamp>,
     r#type: String,
     status: String,
     reason: String,
@@ -96,6 +98,9 @@ struct ContainerStatus {
 struct ContainerState {
     waiting: Option<Condition>,
 }
+
+/// How long a pod may wait for its sandbox, volumes and images before that counts as a failure.
+const CREATION_MAX: jiff::SignedDuration = jiff::SignedDuration::from_mins(2);
 
 fn explain(reason: &str, message: &str) -> String {
     if message.is_empty() { reason.to_owned() } else { format!("{reason}: {message}") }
@@ -134,7 +139,7 @@ impl Object {
     }
 
     /// Why a pod is failing. A pod that is starting is not, and neither is a terminated one that a controller replaces or counts.
-    pub fn pod_failure(&self) -> Option<String> {
+    pub fn pod_failure(&self, now: Timestamp) -> Option<String> {
         let status = &self.status;
         if self.has_terminated() || self.metadata.deletion_timestamp.is_some() {
             let reason = if status.reason.is_empty() { "Failed" } else { &status.reason };
@@ -142,8 +147,12 @@ impl Object {
         }
         let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
         let waiting = containers.filter_map(|container| container.state.waiting.as_ref());
-        let is_stuck =
-            |cause: &&Condition| !["", "ContainerCreating", "PodInitializing", "SchedulingGated"].contains(&&*cause.reason);
+        let unready_since = self.condition("Ready", "False").and_then(|ready| ready.last_transition_time);
+        let is_stuck = |cause: &&Condition| match cause.reason.as_str() {
+            "" | "PodInitializing" | "SchedulingGated" => false,
+            "ContainerCreating" => unready_since.is_some_and(|since| now.duration_since(since) > CREATION_MAX),
+            _ => true,
+        };
         let cause = self.condition("PodScheduled", "False").into_iter().chain(waiting).find(is_stuck)?;
         Some(explain(&cause.reason, &cause.message))
     }

@@ -34,11 +34,11 @@ pub(super) fn diagnose(observed: &Observed, now: Timestamp) -> Report {
     let mut diagnosis = Diagnosis { observed, problems: Vec::new(), down: BTreeSet::new() };
     if let Some(Processes { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
         diagnosis.add("Stopped", format!("cluster {name} is stopped"), format!("`kontiki up --name {name}` starts it"));
-        return summarize(observed, Verdict::Stopped, diagnosis.problems);
+        return summarize(observed, Verdict::Stopped, diagnosis.problems, now);
     }
     diagnosis.check_servers();
     diagnosis.check_nodes(now);
-    diagnosis.check_workloads();
+    diagnosis.check_workloads(now);
     let health = match (diagnosis.problems.is_empty(), observed.unknown.is_empty()) {
         (true, true) => Verdict::Healthy,
         (true, false) => Verdict::Unknown,
@@ -49,7 +49,7 @@ pub(super) fn diagnose(observed: &Observed, now: Timestamp) -> Report {
         let remedy = "run `kontiki status` again, with an administrator's kubeconfig";
         diagnosis.add("Unknown", format!("cannot read the {}: {error}", unread.join(", ")), remedy);
     }
-    summarize(observed, health, diagnosis.problems)
+    summarize(observed, health, diagnosis.problems, now)
 }
 
 impl Diagnosis<'_> {
@@ -90,7 +90,7 @@ fn abbreviate<T: std::borrow::Borrow<str>>(names: &[T]) -> String {
     }
 }
 
-fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>) -> Report {
+fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: Timestamp) -> Report {
     let (host, objects, members) = (observed.host.as_ref(), observed.objects.as_ref(), members::summarize(&observed.members));
     let servers: Ready = match host {
         Some(host) => host.servers().map(|server| server.api_ready).collect(),
@@ -113,7 +113,7 @@ fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>) -> Re
         nodes: objects.map(|_| nodes),
         pods: objects.and_then(|objects| objects.pods.as_ref()).map(|pods| Pods {
             running: pods.iter().filter(|pod| pod.status.phase == "Running").count(),
-            failing: pods.iter().filter_map(Object::pod_failure).count(),
+            failing: pods.iter().filter_map(|pod| pod.pod_failure(now)).count(),
         }),
         node_groups: objects.map(|objects| objects.autoscaler.0.clone()).unwrap_or_default(),
         first_expiry: observed.records().into_iter().flatten().filter_map(expiry).min(),

@@ -120,3 +120,14 @@ fn only_pods_and_jobs_that_stay_failed_are_problems() {
     check(|_, objects| objects.jobs = vec![job("1", "Failed"), job("2", "Complete")], &[]);
     check(|_, objects| objects.jobs = vec![job("2", "Failed"), job("1", "Complete")], &["job n/p failed"]);
 }
+
+#[test]
+fn pod_that_stays_in_container_creating_is_failing() {
+    for (since, expected) in [("2026-12-31T23:59:00Z", &[][..]), ("2026-12-31T23:57:00Z", &["pod n/p: ContainerCreating"])] {
+        let status = json!({
+            "phase": "Running", "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": since}],
+            "containerStatuses": [{"state": {"waiting": {"reason": "ContainerCreating"}}}],
+        });
+        check(|_, objects| objects.pods = Some(vec![object(true, "", status)]), expected);
+    }
+}

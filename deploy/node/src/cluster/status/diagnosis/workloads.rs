@@ -2,20 +2,26 @@
 
 use std::collections::BTreeSet;
 
+use jiff::Timestamp;
 use kontiki_api::node_volume::LOST_CONDITION;
 
 use super::{Diagnosis, NAMES_MAX, Object};
 use crate::cluster::status::{Problem, objects::Objects};
 
 impl<'a> Diagnosis<'a> {
-    pub(super) fn check_workloads(&mut self) {
+    pub(super) fn check_workloads(&mut self, now: Timestamp) {
         let Some(objects) = &self.observed.objects else { return };
         let lost_claims = self.check_volumes(objects);
         let nodes: BTreeSet<&String> = objects.nodes.iter().map(|node| &node.metadata.name).collect();
         let is_explained =
             |pod: &Object| self.down.contains(&*pod.spec.node_name) || lost_claims.iter().any(|claim| pod.uses_claim(claim));
-        let pods =
-            self.observed.pods().iter().filter(|pod| !is_explained(pod)).filter_map(|pod| pod_problem(pod, &nodes)).collect();
+        let pods = self
+            .observed
+            .pods()
+            .iter()
+            .filter(|pod| !is_explained(pod))
+            .filter_map(|pod| pod_problem(pod, &nodes, now))
+            .collect();
         self.add_first(pods, "pods");
         self.add_first(objects.jobs.iter().filter_map(|job| job_problem(job, &objects.jobs)).collect(), "jobs");
         for problem in &objects.autoscaler.1 {
@@ -23,7 +29,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    fn add_first(&mut self, mut problems: Vec<Problem>, resource: &str) {
+    pub(super) fn add_first(&mut self, mut problems: Vec<Problem>, resource: &str) {
         let rest = problems.split_off(NAMES_MAX.min(problems.len()));
         self.problems.extend(problems);
         if let Some(next) = rest.first() {
@@ -47,7 +53,11 @@ impl<'a> Diagnosis<'a> {
                 Some(claim) => (format!("claim {} has lost its data: {cause}", claim.key()), self.discard_commands(claim)),
                 None => (cause, format!("`kontiki delete pv {}`", volume.name)),
             };
-            self.add(LOST_CONDITION, message, format!("bring back the node with its disk, or give the data up with {command}"));
+            self.add(
+                LOST_CONDITION,
+                message,
+                format!("bring back the node and the volume's directory, or give the data up with {command}"),
+            );
             lost.extend(claim);
         }
         for claim in objects.claims.iter().filter(|claim| claim.status.phase == "Lost") {
@@ -74,14 +84,14 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
-fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>) -> Option<Problem> {
+fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Option<Problem> {
     let node = &pod.spec.node_name;
     if !node.is_empty() && !nodes.contains(node) && !pod.has_terminated() {
         let message = format!("pod {} is stuck on node {node}, which is gone", pod.key());
         let remedy = format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
         return Some(Problem { kind: "PodStuck", message, remedy });
     }
-    let (cause, arguments) = (pod.pod_failure()?, pod.arguments());
+    let (cause, arguments) = (pod.pod_failure(now)?, pod.arguments());
     let cleanup = if pod.has_terminated() { format!(", and `kontiki delete pod {arguments}` removes it") } else { String::new() };
     let remedy = format!("`kontiki describe pod {arguments}` shows its events{cleanup}");
     Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy })
