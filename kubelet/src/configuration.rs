@@ -278,7 +278,7 @@ impl Configuration {
     /// Reads a file's text; an empty one sets nothing.
     pub fn parse(text: &str) -> Result<Self, Error> {
         // To YAML an empty document is null.
-        let file: Option<File> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
+        let file: Option<File> = kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut mistakes = ValidationErrors::default();
         let read = Self::default().with(file.unwrap_or_default(), &mut mistakes);
         let said: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;

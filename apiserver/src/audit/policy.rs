@@ -132,7 +132,7 @@ impl Decision {
 impl Policy {
     /// Reads YAML or JSON.
     pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
-        let policy: Self = kontiki_yaml::from_slice(text)?;
+        let policy: Self = kontiki_yaml::from_slice_strict(text)?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
             return Err(PolicyError::Kind { kind: policy.kind, version: policy.api_version });
         }

@@ -14,7 +14,14 @@ use super::{HASH, SEEN, SOURCE};
 
 /// The pod that a file describes on a node, or why it describes none. `seen` says since when the file is there.
 pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
-    let mut pod: Value = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})"))?;
+    let complete = |pod| complete(pod, path, node_name, seen);
+    let pod = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})")).and_then(complete);
+    // Released versions read YAML 1.2, where `yes` is a string. Their pods must survive an upgrade.
+    pod.or_else(|error| serde_norway::from_slice(text).ok().and_then(|pod| complete(pod).ok()).ok_or(error))
+}
+
+/// Defaults and validates a decoded manifest.
+fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
         return Err(format!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]));
     }
@@ -186,5 +193,6 @@ mod tests {
         let spec = json!(of(&format!("{TEXT}{fields}")).unwrap().spec);
         assert_eq!(spec["hostNetwork"], true);
         assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o600);
+        assert_eq!(json!(of(&format!("{TEXT}  hostname: yes\n")).unwrap().spec)["hostname"], "yes");
     }
 }

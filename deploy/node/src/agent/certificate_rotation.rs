@@ -2,7 +2,7 @@
 //!
 //! The field cannot be refused, because kubeadm always sets it and released command lines must keep starting.
 
-use serde_norway::Value;
+use kontiki_apiserver::handlers::yaml;
 
 use super::Options;
 
@@ -16,7 +16,7 @@ pub(crate) fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
 }
 
 fn warning(configuration: &[u8], renews: bool) -> Option<&'static str> {
-    match (serde_norway::from_slice::<Value>(configuration).ok()?.get("rotateCertificates")?.as_bool()?, renews) {
+    match (yaml::decode(configuration).ok()?.value.get("rotateCertificates")?.as_bool()?, renews) {
         (true, false) => Some(
             "rotateCertificates: true has no effect with --cert-file: the agent does not renew that certificate, and only reloads \
              it when the file is replaced; an agent that was started with --join renews its own",

@@ -125,7 +125,7 @@ fn is_description(file: &Path) -> bool {
 
 fn read(file: &Path) -> Result<Description> {
     // JSON is YAML as well.
-    serde_norway::from_slice(&fs::read(file)?).context("invalid CDI spec")
+    kontiki_yaml::from_slice(&fs::read(file)?).context("invalid CDI spec")
 }
 
 impl Edits {
