@@ -40,6 +40,8 @@ pub struct Health {
     pub shutting_down: bool,
     /// Readiness and features of the container runtime.
     pub runtime: RuntimeStatus,
+    /// Why the node's network cannot serve pods. It makes the node NotReady.
+    pub network_error: Option<String>,
     /// What it is short of.
     pub pressures: BTreeSet<Pressure>,
     /// Attached volumes that must stay attached, by their names in the status.
@@ -85,6 +87,11 @@ impl NodeHealth {
             health.runtime = status;
             changed
         });
+    }
+
+    /// Sets [`Health::network_error`].
+    pub fn set_network_error(&self, error: Option<String>) {
+        self.now.send_if_modified(|health| std::mem::replace(&mut health.network_error, error) != health.network_error);
     }
 
     /// What the node is short of now.

@@ -71,7 +71,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     private.map_err(|source| Error::Folder { path: options.root.clone(), source })?;
     volumes::local::sweep_aside(options.root.clone());
     let cancel = cancel.child_token();
-    let health = health::NodeHealth::default();
+    let health = options.health.clone();
     health.set_runtime(options.runtime.status().await);
     let recorder = Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
     let own = node::own::OwnNode::follow(&options, &cancel);

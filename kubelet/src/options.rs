@@ -42,6 +42,12 @@ pub struct Options {
     pub node_name: String,
     /// Addresses of the node: one, or one of each family.
     pub node_ips: Vec<IpAddr>,
+    /// Addresses at which clients outside the cluster's network reach the node.
+    pub external_ips: Vec<IpAddr>,
+    /// Whether a cloud controller manager initializes the Node and maintains its addresses.
+    pub has_cloud_provider: bool,
+    /// The node's health, to which the agent adds that of its network.
+    pub health: crate::health::NodeHealth,
     /// Labels that the node gets when it registers.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node gets when it registers: key, value, effect.

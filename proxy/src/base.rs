@@ -6,12 +6,15 @@ use kontiki_api::cidr::Cidr;
 
 use crate::endpoints::Family;
 
-/// Mark of packets whose source must become the node's.
+/// Mark of packets whose source must become the node's. It is cleared then, or a tunnel's outer packet would inherit it.
 const MASQUERADE: &str = "0x4000";
 /// Gives a connection the node's address, and a port by chance: of two that begin at once and want the same port, one is lost.
 const HIDE: &str = "masquerade fully-random";
 /// A chain of the base that always has a rule.
 pub const NEVER_EMPTY: &str = "output";
+/// Holds the index of the chosen endpoint, because `nft` before 1.0.3 rejects a random number in a concatenated key. Only a
+/// connection's first packet is affected, and no routing rule reads this field, unlike the mark.
+pub const INDEX: &str = "meta priority";
 /// Protocols of Services, as the kernel's language names them.
 pub const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 /// Maps of endpoints, one for each of [`PROTOCOLS`]: a rule that looks an endpoint up must say whose port it finds.
@@ -64,7 +67,7 @@ fn endpoint_maps(ip: &str) -> String {
     for (maps, key) in kinds {
         for (map, protocol) in maps.into_iter().zip(PROTOCOLS) {
             // Writing to a String cannot fail.
-            let _ = writeln!(text, "map {map} {{ typeof {key} . numgen random mod 2 : {ip} daddr . {protocol} dport; }}");
+            let _ = writeln!(text, "map {map} {{ typeof {key} . {INDEX} : {ip} daddr . {protocol} dport; }}");
         }
     }
     text
@@ -118,7 +121,7 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
            chain output {{ type nat hook output priority -100; policy accept; jump dispatch; }}\n\
            chain postrouting {{\n\
              type nat hook postrouting priority srcnat; policy accept;\n\
-             meta mark & {MASQUERADE} == {MASQUERADE} {HIDE}\n\
+             meta mark & {MASQUERADE} == {MASQUERADE} meta mark set meta mark xor {MASQUERADE} {HIDE}\n\
              {ip} saddr . {ip} daddr @hairpins ct status dnat {HIDE}\n\
              {way_out}\n\
            }}\n\

@@ -9,6 +9,10 @@ use crate::endpoints::Family;
 /// A part that fails and recovers on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
+    /// The rules of one family that every Service needs.
+    Base(Family),
+    /// Single Services that are left out, because the kernel rejects their rules.
+    Rejected(Family),
     /// The Service rules of one family.
     Services(Family),
     /// The NetworkPolicy rules.

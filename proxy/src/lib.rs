@@ -11,6 +11,7 @@ pub mod conntrack;
 pub mod dns;
 pub mod endpoints;
 pub mod failures;
+pub mod flushes;
 pub mod health;
 mod http;
 pub mod index;
@@ -19,6 +20,7 @@ mod nft;
 pub mod policies;
 mod proxier;
 mod ranges;
+pub mod reserved;
 pub mod rules;
 pub mod ruleset;
 pub mod status;
@@ -64,6 +66,10 @@ pub struct Options {
     pub loopback_load_balancers: Option<Cidr>,
     /// The node's network policies; `None` if they are not enforced.
     pub policies: Option<Arc<policies::Policies>>,
+    /// The ports that no Service may capture, and the server addresses that the API may not list.
+    pub reserved: reserved::Reserved,
+    /// The addresses of all Nodes.
+    pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
     /// Receives the errors that persist.
     pub failures: failures::Failures,
 }

@@ -286,6 +286,16 @@ pub struct Node {
     pub metadata: Meta,
     /// Its taints.
     pub spec: NodeSpec,
+    /// Its addresses.
+    pub status: NodeStatus,
+}
+
+/// The addresses of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    #[serde(deserialize_with = "list")]
+    addresses: Vec<serde_json::Value>,
 }
 
 /// What was asked for of a node.
@@ -309,6 +319,11 @@ pub struct Taint {
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 
 impl Node {
+    /// Whether it has this `ExternalIP`.
+    pub fn has_external_address(&self, address: &str) -> bool {
+        self.status.addresses.iter().any(|one| one["type"] == "ExternalIP" && one["address"] == address)
+    }
+
     /// Whether load balancers may send new traffic to it.
     pub fn is_eligible(&self) -> bool {
         self.metadata.deletion_timestamp.is_none() && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED)

@@ -5,7 +5,7 @@ use std::{process::Stdio, time::Duration};
 use tokio::{
     io::AsyncWriteExt,
     process::Command,
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, Interval, MissedTickBehavior},
 };
 
@@ -32,38 +32,77 @@ pub async fn delete_tables(name: fn(Family) -> String) {
     }
 }
 
-/// When to look whether the kernel has our tables. News put no look off: most change no rule, and so find nothing missing.
-pub fn looks(period: Duration) -> Interval {
-    let mut looks = tokio::time::interval_at(Instant::now() + period, period);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    looks
+/// Validates a script in the kernel without applying it.
+pub async fn check(script: &str) -> Result<(), Error> {
+    run(&["--check", "-f", "-"], script).await.map(drop)
 }
 
-/// Waits for news, and sees at each of the `looks` which of these tables the kernel has lost meanwhile: whoever flushes its whole
+/// Identifies the last transaction on a table, so that an older copy is noticed if a firewall saves and restores its ruleset.
+#[derive(Clone, Copy, Default)]
+pub struct Generation(u32);
+
+impl Generation {
+    /// Returns the commands that store a new generation in `table`.
+    pub fn renew(&mut self, table: &str) -> String {
+        self.0 = rand::random();
+        let set = format!("{table} generation");
+        format!("add set {set} {{ type mark; }}\nflush set {set}\nadd element {set} {{ {} }}\n", self.0)
+    }
+}
+
+/// A table's name and generation; `None` if it must not exist.
+pub type Expected = (String, Option<Generation>);
+
+/// When to check that the kernel has the tables: after a flush, and periodically.
+pub struct Checks {
+    timer: Interval,
+    flushes: watch::Receiver<()>,
+}
+
+impl Checks {
+    pub fn new(period: Duration) -> Self {
+        let mut timer = tokio::time::interval_at(Instant::now() + period, period);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { timer, flushes: crate::flushes::watch() }
+    }
+}
+
+/// Waits for news, and sees at each of the `checks` which of these tables the kernel has lost meanwhile: whoever flushes its whole
 /// ruleset, as the distributions' own firewall does when it starts, takes ours too. Each has a `chain` that is never without
 /// rules, unless somebody has emptied the table.
-pub async fn wait(news: &Notify, tables: Vec<String>, chain: &str, looks: &mut Interval) -> Vec<String> {
+pub async fn wait(news: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
             biased;
-            _ = looks.tick() => {}
+            _ = checks.timer.tick() => {}
+            Ok(()) = checks.flushes.changed() => {}
             () = news.notified() => return Vec::new(),
         }
         let mut lost = Vec::new();
-        for table in &tables {
-            match has_rules(table, chain).await {
+        for (table, generation) in &tables {
+            match is_current(table, chain, *generation).await {
                 Ok(true) => {}
                 Ok(false) => lost.push(table.clone()),
                 Err(error) => tracing::debug!(%error, "cannot check whether the nftables tables exist"),
             }
         }
         if !lost.is_empty() {
-            tracing::warn!(?lost, "nftables rules were removed externally; rebuilding their tables");
+            tracing::warn!(?lost, "nftables rules were removed or replaced externally; rebuilding their tables");
             return lost;
         }
     }
     news.notified().await;
     Vec::new()
+}
+
+async fn is_current(table: &str, chain: &str, generation: Option<Generation>) -> Result<bool, Error> {
+    match (has_rules(table, chain).await?, generation) {
+        (true, Some(Generation(number))) => match run(&["list", "set", table, "generation"], "").await {
+            Err(Error::Rules(message)) if message.contains(NOT_THERE) => Ok(false),
+            listing => Ok(listing?.contains(&format!("{number:#010x}"))),
+        },
+        (exists, generation) => Ok(exists == generation.is_some()),
+    }
 }
 
 /// Whether a table is there, and that chain in it, and a rule in the chain.

@@ -15,7 +15,7 @@ use kontiki_api::{
 };
 use kontiki_client::reflector::{Change, Reflector, ReflectorOptions};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
     index::{Index, Key},
     model::{Node, Service, ServicePort, Slice},
     nft,
+    reserved::Reserved,
     rules::{self, NodeContext},
     ruleset::{Fragment, State},
     status::Status,
@@ -67,6 +68,8 @@ pub struct Proxier {
     proxies_services: bool,
     routes_pods: bool,
     failures: Failures,
+    reserved: Reserved,
+    all_node_addresses: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
     dns_address: Option<IpAddr>,
     loopback_load_balancers: Option<Cidr>,
 }
@@ -104,8 +107,10 @@ impl Proxier {
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
         let on_node = move |change: &Change<Node>| {
             said.status.set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
-            let zone = |node: &Option<Arc<Node>>| node.as_ref().map(|node| node.zone().to_owned()).unwrap_or_default();
-            if zone(&change.old) != zone(&change.new) {
+            let inputs = |node: &Option<Arc<Node>>| {
+                node.as_ref().map(|node| (node.zone().to_owned(), node.status.clone())).unwrap_or_default()
+            };
+            if inputs(&change.old) != inputs(&change.new) {
                 let keys: Vec<Key> = known.read().keys().cloned().collect();
                 said.of(keys);
             }
@@ -123,6 +128,8 @@ impl Proxier {
             proxies_services: options.proxies_services,
             routes_pods: options.routes_pods,
             failures: options.failures.clone(),
+            reserved: options.reserved.clone(),
+            all_node_addresses: options.all_node_addresses.clone(),
             dns_address: options.serves_dns.then_some(options.dns_address.into()),
             loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
         }
@@ -132,7 +139,14 @@ impl Proxier {
         let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
         let (node_addresses, pod_cidr) = (self.node_addresses.clone(), self.pod_cidr.clone());
+        let mut reserved = Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
+        for slice in self.index.read().slices_of(&("default".to_owned(), "kubernetes".to_owned())) {
+            reserved
+                .servers
+                .extend(slice.endpoints.iter().filter_map(|endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok()));
+        }
         NodeContext {
+            reserved,
             node: Arc::new(node),
             node_addresses,
             pod_cidr,
@@ -143,8 +157,14 @@ impl Proxier {
 
     /// Keeps the rules until `cancel`.
     pub async fn run(&self, cancel: &CancellationToken) {
+        let mut addresses = self.all_node_addresses.clone();
+        let wake_on_new_nodes = async {
+            while addresses.changed().await.is_ok() {
+                self.news.notify.notify_one();
+            }
+        };
         tokio::select! {
-            () = self.keep(nft::LOOK_PERIOD) => {}
+            _ = futures::future::join(self.keep(nft::LOOK_PERIOD), wake_on_new_nodes) => {}
             () = cancel.cancelled() => {}
         }
     }
@@ -161,13 +181,18 @@ impl Proxier {
         let mut ports = Ports::new(http::everywhere(&self.node_addresses), Arc::clone(&self.news.status));
         let (mut are_open, mut tried, mut again) = (true, Instant::now(), false);
         let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
-        let mut looks = nft::looks(period);
+        let mut looks = nft::Checks::new(period);
+        let mut reserved = Reserved::default();
         loop {
             let mut keys = std::mem::take(&mut *self.news.dirty.lock());
+            let around = self.node_context();
+            if reserved != around.reserved {
+                reserved.clone_from(&around.reserved);
+                keys.extend(self.services_with_reserved_ports());
+            }
             if !self.proxies_services {
                 keys.clear();
             }
-            let around = self.node_context();
             let (mut failed, begun) = (false, Instant::now());
             for table in &mut tables {
                 failed |= !self.update(table, &keys, &around).await;
@@ -194,7 +219,11 @@ impl Proxier {
                 continue;
             }
             again = false;
-            let held = tables.iter().filter(|table| table.applied).map(|table| base::table(table.family)).collect();
+            let held = tables
+                .iter()
+                .filter(|table| table.applied)
+                .map(|table| (base::table(table.family), Some(table.generation)))
+                .collect();
             let news = nft::wait(&self.news.notify, held, base::NEVER_EMPTY, &mut looks);
             // Who had a port that could not be opened may be gone meanwhile: that is no news.
             let lost = if are_open { news.await } else { tokio::time::timeout(2 * period, news).await.unwrap_or_default() };
@@ -203,6 +232,16 @@ impl Proxier {
             }
             tokio::time::sleep(GATHER).await;
         }
+    }
+
+    fn services_with_reserved_ports(&self) -> Vec<Key> {
+        let index = self.index.read();
+        let is_reserved = |port: &ServicePort| self.reserved.includes(None, &port.protocol, port.port);
+        index
+            .keys()
+            .filter(|key| index.service(key).is_some_and(|service| service.spec.ports.iter().any(is_reserved)))
+            .cloned()
+            .collect()
     }
 
     /// What a Service needs now; nothing if there is none.
@@ -223,6 +262,8 @@ impl Proxier {
     /// Brings one family's table up to date; says whether the kernel took it.
     async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &NodeContext) -> bool {
         let family = table.family;
+        table.rejected.retain(|key, _| !keys.contains(key));
+        drop(self.failures.record(Part::Rejected(family), table.rejected.values().next().cloned().map_or(Ok(()), Err)));
         let script = table.change(keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect());
         let pod_cidr = table.family.network_in(&self.pod_cidr);
         // A family that nobody uses needs no table.
@@ -232,12 +273,18 @@ impl Proxier {
         let clients = if anew { table.clients().await } else { String::new() };
         if !needed {
             self.failures.clear(Part::Services(family));
+            self.failures.clear(Part::Base(family));
         } else if !script.is_empty() {
+            let script = script + &table.generation.renew(&base::table(family));
             if let Err(error) = self.failures.record(Part::Services(family), nft::apply(&script).await) {
                 tracing::warn!(%error, "the kernel rejected the Service rules; rebuilding all of them");
                 table.applied = false;
+                if anew {
+                    drop(self.failures.record(Part::Base(family), table.leave_out_rejected(&self.base(family, pod_cidr)).await));
+                }
                 return false;
             }
+            self.failures.clear(Part::Base(family));
             table.applied = true;
             if anew {
                 conntrack::settings::set();
@@ -276,13 +323,23 @@ struct Table {
     state: State,
     /// Whether the kernel holds what the state says. At first nothing is known of what an earlier proxy left.
     applied: bool,
+    generation: nft::Generation,
     /// What flows are to be looked for once the kernel has the rules.
     stale: conntrack::Frontends,
+    /// The Services that are left out until they change, with the kernel's error.
+    rejected: BTreeMap<Key, String>,
 }
 
 impl Table {
     fn new(family: Family) -> Self {
-        Self { family, state: State::new(&base::table(family)), applied: false, stale: conntrack::Frontends::new() }
+        Self {
+            family,
+            state: State::new(&base::table(family)),
+            applied: false,
+            generation: nft::Generation::default(),
+            stale: conntrack::Frontends::new(),
+            rejected: BTreeMap::new(),
+        }
     }
 
     /// Takes changes in, and gives the script that makes them in the kernel. An address that several name has the flows of
@@ -297,6 +354,31 @@ impl Table {
         let script = self.state.change(changes);
         self.stale.extend(conntrack::changed(&before, &self.state.targets(&touched)));
         script
+    }
+
+    /// Finds a Service whose rules the kernel rejects, by bisection, and removes them so that the others work. Fails if the kernel
+    /// rejects even `base`.
+    async fn leave_out_rejected(&mut self, base: &str) -> Result<(), crate::Error> {
+        let script = |keys: &[Key]| {
+            let mut state = State::new(&base::table(self.family));
+            state.change(keys.iter().filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone()))).collect());
+            state.whole(base)
+        };
+        nft::check(&script(&[])).await?;
+        let mut suspects: Vec<Key> = self.state.keys().cloned().collect();
+        while suspects.len() > 1 {
+            let half = suspects.split_off(suspects.len() / 2);
+            if nft::check(&script(&half)).await.is_err() {
+                suspects = half;
+            }
+        }
+        if let (Err(error), Some(key)) = (nft::check(&script(&suspects)).await, suspects.pop()) {
+            // The failure may have begun during the search.
+            nft::check(&script(&[])).await?;
+            self.rejected.insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
+            self.change(vec![(key, Fragment::default())]);
+        }
+        Ok(())
     }
 
     /// The commands that bring back the clients whom the kernel remembers now.
@@ -320,135 +402,4 @@ async fn forget(family: Family, stale: conntrack::Frontends) {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::{Value, json};
-
-    use super::*;
-    use crate::{
-        index::tests::{index, key, slice},
-        nft::tests::{flush_once, in_a_namespace},
-    };
-
-    fn proxier(index: Index) -> Proxier {
-        Proxier {
-            failures: Failures::default(),
-            index: Arc::new(RwLock::new(index)),
-            news: Arc::default(),
-            services: Reflector::fixed([]),
-            slices: Reflector::fixed([]),
-            node: Reflector::fixed([]),
-            node_name: "a".to_owned(),
-            node_addresses: vec!["192.168.7.1".parse().unwrap()],
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            proxies_services: true,
-            routes_pods: true,
-            dns_address: "10.96.0.10".parse().ok(),
-            loopback_load_balancers: None,
-        }
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn rules_that_somebody_flushes_come_back() {
-        in_a_namespace(|| async {
-            flush_once("ip kontiki", proxier(Index::default()).keep(Duration::from_millis(50))).await;
-        });
-    }
-
-    /// A web server's Service, and the only endpoint of it.
-    fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
-        let ports = json!([{"name": "talk", "protocol": "UDP", "port": 80}]);
-        let mut service =
-            json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": ports}});
-        for (name, value) in spec {
-            service["spec"][name] = json!(value);
-        }
-        (service, json!({"ports": ports, "endpoints": [{"addresses": [endpoint]}]}))
-    }
-
-    #[test]
-    fn flows_to_an_address_are_whose_it_is_and_nobody_elses_who_names_it() {
-        let (owner, slice_of_owner) = web(&[], "10.244.0.2");
-        let mut other = owner.clone();
-        other["metadata"]["name"] = json!("a");
-        other["spec"]["clusterIP"] = json!("10.96.0.8");
-        other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
-        let proxier = proxier(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
-        let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
-        let mut stale = |proxier: &Proxier, name| {
-            table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
-            let stale = std::mem::take(&mut table.stale);
-            stale.into_iter().map(|((_, address, _), to)| (address.unwrap().to_string(), to.len())).collect::<Vec<_>>()
-        };
-        let at = |address: &str| (address.to_owned(), 1);
-        assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
-        assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
-        let moved = slice("a", web(&[], "10.244.0.10").1);
-        proxier.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
-        assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
-        // What was his is led to whoever else names it from now on.
-        proxier.index.write().set_service(&key("web"), None);
-        assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
-    }
-
-    #[test]
-    fn flows_to_an_address_that_two_name_are_of_the_one_that_has_endpoints() {
-        let named = |name: &str, endpoint: &str| {
-            let (mut service, slice) = web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
-            service["metadata"]["name"] = json!(name);
-            service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
-            (service, slice)
-        };
-        let ((idle, _), (busy, first), (_, second)) = (named("a", ""), named("busy", "10.244.0.2"), named("busy", "10.244.0.3"));
-        let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
-        let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
-        let mut change = |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
-        change("a");
-        change("busy");
-        proxier.index.write().set_slice("0", Some(&slice("busy", first)), Some(Arc::new(slice("busy", second))));
-        change("busy");
-        let external = table.stale.into_iter().filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
-        let endpoints: Vec<_> = external.flat_map(|(_, endpoints)| endpoints).map(|(address, _)| address.to_string()).collect();
-        assert_eq!(endpoints, ["10.244.0.3"]);
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn flows_are_looked_for_once_the_kernel_has_the_rules() {
-        in_a_namespace(|| async {
-            let (service, first) = web(&[], "10.244.0.2");
-            let (_, second) = web(&[], "10.244.0.3");
-            let proxier = proxier(index(&[service], &[("web", first.clone())]));
-            let mut table = Table::new(Family::V4);
-            let around = proxier.node_context();
-            assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
-            proxier.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
-            // It refuses a change of what it does not have.
-            nft::run(&["flush", "ruleset"], "").await.unwrap();
-            assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
-            assert!(!table.stale.is_empty());
-            assert!(proxier.update(&mut table, &BTreeSet::new(), &around).await);
-            assert!(table.stale.is_empty());
-        });
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn clients_stay_with_their_endpoints_when_a_proxy_begins_anew() {
-        in_a_namespace(|| async {
-            let (service, slice) = web(&[("sessionAffinity", "ClientIP")], "10.244.0.2");
-            let proxier = proxier(index(&[service], &[("web", slice)]));
-            let start = async || {
-                let mut table = Table::new(Family::V4);
-                assert!(proxier.update(&mut table, &[key("web")].into(), &proxier.node_context()).await);
-                table.state.fragment(&key("web")).unwrap().sets.keys().next().unwrap().clone()
-            };
-            let set = start().await;
-            nft::apply(&format!("add element ip kontiki {set} {{ 10.244.0.9 timeout 600s }}")).await.unwrap();
-            start().await;
-            let clients = nft::run(&["list", "set", "ip", "kontiki", &set], "").await.unwrap();
-            assert!(clients.contains("10.244.0.9"), "{clients}");
-        });
-    }
-}
+mod tests;

@@ -11,11 +11,12 @@ use kontiki_api::cidr::Cidr;
 
 use crate::{
     affinity,
-    base::{ENDPOINTS, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, mark, word},
+    base::{ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, mark, word},
     conntrack,
     endpoints::{self, Endpoints, Family, Target},
     model::{Meta, Node, Service, ServicePort, Slice},
     ranges::outermost,
+    reserved::Reserved,
     ruleset::{Fragment, Precedence, digest},
 };
 
@@ -32,6 +33,8 @@ pub struct NodeContext {
     pub dns_address: Option<IpAddr>,
     /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
     pub loopback_load_balancers: Option<Cidr>,
+    /// What no Service may capture.
+    pub reserved: Reserved,
 }
 
 impl NodeContext {
@@ -72,6 +75,12 @@ pub fn fragment<'a>(
                 continue;
             } else {
                 writer.named(address, Precedence::Balancer);
+                // A cloud translates the node's external address before the packet arrives.
+                let internal = around.node_addresses.iter().copied().find(is_led);
+                if let Some(internal) = internal.filter(|_| around.node.has_external_address(&ingress.ip)) {
+                    writer.named(internal, Precedence::Balancer);
+                    writer.guard(internal);
+                }
             }
             writer.guard(address);
         }
@@ -114,6 +123,11 @@ impl Writer<'_> {
             let endpoints = self.found.serving.iter().copied().collect();
             self.fragment.targets.insert((protocol, address, number), endpoints);
         }
+    }
+
+    fn is_reserved(&self, address: Option<IpAddr>) -> bool {
+        let port = if address.is_some() { self.port.port } else { self.port.node_port };
+        self.around.reserved.includes(address, &self.port.protocol, port)
     }
 
     fn refuse(&mut self, address: Option<IpAddr>, verdict: &str) {
@@ -170,6 +184,9 @@ impl Writer<'_> {
 
     /// Traffic from outside to an address, or to the node port.
     fn outside(&mut self, address: Option<IpAddr>) {
+        if self.is_reserved(address) {
+            return;
+        }
         let local = self.service.spec.external_traffic_policy == "Local";
         let found = self.found;
         if found.cluster.is_empty() && (!local || found.local.is_empty()) {
@@ -224,7 +241,8 @@ impl Writer<'_> {
         }
         let ip = word(self.family);
         let what = if address.is_some() { format!("{ip} daddr . ") } else { String::new() };
-        let rule = format!("dnat {ip} to {what}meta l4proto . th dport . numgen random mod {} map @{map}", targets.len());
+        let choose = format!("{INDEX} set numgen random mod {}", targets.len());
+        let rule = format!("meta l4proto {protocol} {choose} dnat {ip} to {what}meta l4proto . th dport . {INDEX} map @{map}");
         self.chain(format!("{prefix}-{protocol}-{}", targets.len()), vec![rule])
     }
 
@@ -256,7 +274,7 @@ impl Writer<'_> {
         let of_family = |range: &Cidr| range.is_v6() == (self.family == Family::V6);
         let ranges = self.service.spec.load_balancer_source_ranges.iter().filter_map(|range| Cidr::parse(range.trim()));
         let mut ranges: Vec<Cidr> = ranges.filter(of_family).collect();
-        if ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0) {
+        if self.is_reserved(Some(address)) || ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0) {
             return;
         }
         // The node speaks to an address that is its own from that same address.

@@ -22,10 +22,13 @@ role kontiki:metrics-reader part-of:admin part-of:edit part-of:view
   metrics.k8s.io | nodes pods | get list watch
 role kube-system/kontiki:cluster-dns
   core | configmaps | get list watch | kube-dns
+role kube-system/kontiki:pod-network
+  core | configmaps | get list watch | kontiki-pod-network
 bind kontiki:controller-manager kontiki:controller-manager user=system:kube-controller-manager
 bind kontiki:node-proxier system:node-proxier group=system:nodes
 bind kontiki:network-policies kontiki:network-policies group=system:nodes
 bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
+bind kube-system/kontiki:pod-network Role:kontiki:pod-network group=system:nodes
 ";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";

@@ -6,7 +6,12 @@ use anyhow::{Context, Result, ensure};
 use kontiki_kubelet::network::load_balancers::LoopbackRange;
 use kontiki_node::{
     agent,
-    cluster::{self, agent::Identity, join_client::Join, settings::Requested},
+    cluster::{
+        self,
+        agent::{Exit, Identity},
+        join_client::Join,
+        settings::Requested,
+    },
     install,
 };
 
@@ -62,6 +67,11 @@ pub struct Arguments {
 /// Runs the agent until SIGTERM, which leaves containers running, or SIGPWR, which terminates the pods first.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
+    while run_once(arguments, flags)? == Exit::AddressChanged {}
+    Ok(())
+}
+
+fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
     let options = |identity| {
         let mut options = arguments.node.options(identity, arguments.data_dir.clone(), flags.all.clone())?;
         options.process_hidden_paths.extend(arguments.join.token_file.clone());
@@ -70,7 +80,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::runtime()?.block_on(async {
         let (cancel, machine_stops) = (super::until_signal()?, until_sigpwr()?);
         let Some(join) = arguments.join.read()? else {
-            return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops).await;
+            return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops).await.map(|()| Exit::Stopped);
         };
         arguments.node.validate()?;
         let enroll = cluster::agent::enroll(cluster::agent::Options {
@@ -86,9 +96,9 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
                 ..Requested::default()
             },
         });
-        let Some(enrolled) = cancel.run_until_cancelled(enroll).await.transpose()? else { return Ok(()) };
+        let Some(enrolled) = cancel.run_until_cancelled(enroll).await.transpose()? else { return Ok(Exit::Stopped) };
         let options = options(enrolled.identity()?)?;
-        enrolled.run(options, cancel, machine_stops).await
+        Box::pin(enrolled.run(options, cancel, machine_stops)).await
     })
 }
 

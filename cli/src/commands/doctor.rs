@@ -15,9 +15,9 @@ pub struct Arguments {
     /// Role to check the machine for
     #[arg(long, default_value = "server", value_parser = ["server", "agent"])]
     role: String,
-    /// Pod network of the cluster
-    #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "direct", "wireguard"], env = "KONTIKI_POD_NETWORK")]
-    pod_network: String,
+    /// Pod network of the cluster: vxlan, direct or wireguard
+    #[arg(long, default_value = "vxlan", value_name = "MODE", env = "KONTIKI_POD_NETWORK")]
+    pod_network: kontiki_kubelet::network::routes::Mode,
     /// Pod CIDRs that firewalld must trust, separated by commas
     #[arg(long, default_value = "10.244.0.0/16", value_delimiter = ',', env = "KONTIKI_CLUSTER_CIDR")]
     cluster_cidr: Vec<String>,
@@ -30,7 +30,7 @@ pub struct Arguments {
 pub fn run(arguments: Arguments) -> Result<ExitCode> {
     let options = Options {
         is_server: arguments.role == "server",
-        uses_wireguard: arguments.pod_network == "wireguard",
+        pod_network: arguments.pod_network,
         pod_cidrs: arguments.cluster_cidr,
         data_dir: arguments.data_dir,
     };

@@ -18,6 +18,12 @@ pub struct NodeFlags {
     /// The node's IPv4 address, or IPV4,IPV6 for dual-stack; detected in a cluster that was joined
     #[arg(long, env = "KONTIKI_NODE_IP")]
     node_ip: Option<String>,
+    /// Addresses at which outside clients reach the node, comma-separated; LoadBalancer Services use them
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = external_ip, env = "KONTIKI_NODE_EXTERNAL_IP")]
+    node_external_ip: Vec<IpAddr>,
+    /// Let a cloud controller manager initialize the Node and maintain its addresses
+    #[arg(long, value_parser = ["external"], conflicts_with = "node_external_ip", env = "KONTIKI_CLOUD_PROVIDER")]
+    cloud_provider: Option<String>,
     /// Directory for container logs
     #[arg(long, default_value = install::LOG_DIR, env = "KONTIKI_LOG_DIR")]
     log_dir: PathBuf,
@@ -109,6 +115,9 @@ impl NodeFlags {
         Ok(agent::Options {
             node_name: identity.name,
             node_ips: identity.addresses,
+            external_ips: self.node_external_ip.clone(),
+            has_cloud_provider: self.cloud_provider.is_some(),
+            reserved: agent::Reserved::default(),
             servers: identity.servers,
             data_dir,
             log_dir: self.log_dir.clone(),
@@ -161,6 +170,11 @@ pub fn until_sigpwr() -> Result<CancellationToken> {
 fn hidden_path(text: &str) -> Result<String, &'static str> {
     let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
     if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }
+}
+
+fn external_ip(text: &str) -> Result<IpAddr, &'static str> {
+    let is_usable = |address: &IpAddr| !address.is_unspecified() && !address.is_loopback() && !address.is_multicast();
+    text.trim().parse().ok().filter(is_usable).ok_or("expected a unicast IP address other than loopback")
 }
 
 /// Parses an IPv4 address that an IPv6 address may follow.

@@ -38,6 +38,12 @@ impl PodRange {
         (self.0.network(), self.0.prefix())
     }
 
+    /// Whether the address is in the range.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.place(address).is_some()
+    }
+
     /// Whether its addresses are of this one's family.
     #[must_use]
     pub fn is_like(&self, address: &IpAddr) -> bool {

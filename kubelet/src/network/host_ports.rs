@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::load_balancers::LoopbackRange;
 
@@ -122,12 +123,36 @@ pub fn apply(ruleset: &str) -> Result<()> {
 
 /// Whether the kernel has the tables, and nobody has emptied them: that of IPv4 is there with any port. Blocks.
 pub fn is_there() -> Result<bool> {
-    let output = Command::new("nft").args(["list", "chain", "ip", TABLE, "incoming"]).output().context("start nft")?;
+    has_rule(["ip", TABLE, "incoming"], "jump ports")
+}
+
+/// Whether the table of [`protect_loopback`] is in force. Blocks.
+pub fn is_loopback_protected() -> Result<bool> {
+    has_rule(["ip", TABLE, "foreign"], "drop")
+}
+
+/// The family and name of the table that exists with any host port.
+pub const IPV4_TABLE: [&str; 2] = ["ip", TABLE];
+
+/// Applies `ruleset` and records its digest in `table`, which it creates. Blocks.
+pub fn apply_with_digest(table: [&str; 2], ruleset: &str) -> Result<()> {
+    let (table, digest) = (table.join(" "), hex::encode(Sha256::digest(ruleset)));
+    apply(&format!("{ruleset}add chain {table} digest\nadd rule {table} digest return comment \"{digest}\"\n"))
+}
+
+/// Whether `table` comes from `ruleset`, and not from an older copy that a firewall has saved and restored. Blocks.
+pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
+    has_rule([family, name, "digest"], &hex::encode(Sha256::digest(ruleset)))
+}
+
+/// Whether a chain, given by family, table and name, has a rule that contains `text`. Blocks.
+fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
+    let output = Command::new("nft").args(["list", "chain"]).args(chain).output().context("start nft")?;
     let said = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() && !said.contains("No such file or directory") {
         bail!("nft: {}", said.trim());
     }
-    Ok(String::from_utf8_lossy(&output.stdout).contains("jump ports"))
+    Ok(String::from_utf8_lossy(&output.stdout).contains(text))
 }
 
 /// Lets answers to 127.0.0.1 come in on a pod's interface. The table must be there, or the pod reaches what listens there.

@@ -17,3 +17,4 @@ pub mod route_table;
 pub mod routes;
 pub mod traffic;
 mod tunnel;
+mod wireguard;

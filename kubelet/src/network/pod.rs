@@ -31,6 +31,8 @@ pub struct Connection {
     pub addresses: Vec<IpAddr>,
     /// Addresses of the node, from which the node itself speaks to the pod.
     pub node_addresses: Vec<IpAddr>,
+    /// The pod's MTU; `None` for that of the node's interface.
+    pub mtu: Option<u32>,
     /// Loopback addresses that the pod sends to the node.
     pub load_balancers: Option<LoopbackRange>,
 }
@@ -93,7 +95,10 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     // The far end must not meet an interface of the node by name before it is moved.
     let far = format!("p{}", &name[4..]);
     // Packets that are too long for the node's own network are lost wherever nobody may say so.
-    let mtu = mtu_of(handle, &connection.node_addresses).await?;
+    let mtu = match connection.mtu {
+        Some(mtu) => mtu,
+        None => mtu_of(handle, &connection.node_addresses).await?,
+    };
     handle.link().add(LinkVeth::new(name, &far).mtu(mtu).build()).execute().await.with_context(|| format!("create {name}"))?;
     let moved = LinkUnspec::new_with_index(index_of(handle, &far).await?).name(INTERFACE.to_owned()).mtu(mtu);
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
@@ -194,6 +199,7 @@ pub(super) mod tests {
                 addresses: vec!["10.244.1.2".parse()?],
                 node_addresses: vec!["10.0.0.1".parse()?],
                 load_balancers: None,
+                mtu: None,
             })?;
             let seen = look(pod.id());
             pod.kill()?;

@@ -1,4 +1,4 @@
-//! A VXLAN tunnel to the pods of nodes on other links, where the network in between has no routes for pod addresses.
+//! A VXLAN tunnel to the pods of other nodes, and the firewall rules of all tunnels.
 //!
 //! One interface serves all nodes, because each route names its remote endpoint. It uses VXLAN-GPE, which carries packets without
 //! Ethernet headers. Any host that can send such datagrams can spoof any pod.
@@ -12,31 +12,26 @@ use std::{
     net::{IpAddr, UdpSocket},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use rtnetlink::{
-    Handle, LinkVxlan, RouteMessageBuilder,
-    packet_route::route::{RouteIp6Tunnel, RouteIpTunnel},
+    LinkVxlan, RouteMessageBuilder,
+    packet_route::{
+        link::LinkMessage,
+        route::{RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel},
+    },
 };
 
-use super::{
-    host_ports,
-    namespace::{add_address, find, index_of, mtu_of, set_up},
-};
+use super::wireguard;
 
 /// Name of the interface, and of the table that guards it.
-const NAME: &str = "kontiki-pods";
+pub const NAME: &str = "kontiki-pods";
 /// Port of the datagrams.
-const PORT: u16 = 4790;
-/// All packets are of one network.
+pub const PORT: u16 = 4790;
+/// The VXLAN network identifier.
 const NUMBER: u64 = 1;
-/// Bytes that come before a packet at most: a header of IPv6, one of the datagram and one of the network's number.
-const HEADERS: u32 = 40 + 8 + 8;
-
-/// A range of pod addresses on the way to a node: its first address, its prefix and the node's address.
-pub type TunnelRoute = ((IpAddr, u8), IpAddr);
 
 /// What this node's end of all ways is made from.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
     /// Addresses of this node.
     pub own: Vec<IpAddr>,
@@ -44,6 +39,8 @@ pub struct End {
     pub sources: Vec<IpAddr>,
     /// Addresses of all nodes.
     pub nodes: Vec<IpAddr>,
+    /// The MTU of the tunnels' interfaces.
+    pub mtu: u32,
 }
 
 impl End {
@@ -62,53 +59,32 @@ impl End {
     }
 }
 
-/// Makes this node's end, or brings it up to date; says which interface it is.
-pub async fn open(handle: &Handle, end: &End) -> Result<u32> {
-    let rules = guard(&end.nodes);
-    tokio::task::spawn_blocking(move || host_ports::apply(&rules)).await?.context("install the tunnel's firewall rules")?;
-    if find(handle, NAME).await?.is_none() {
-        let mtu = mtu_of(handle, &end.own).await?.saturating_sub(HEADERS);
-        let link = LinkVxlan::new(NAME, 0).port(PORT).collect_metadata(true).gpe().learning(false).mtu(mtu).build();
-        handle.link().add(link).execute().await.with_context(|| format!("create {NAME}"))?;
-    }
-    set_up(handle, NAME).await?;
-    let index = index_of(handle, NAME).await?;
-    for source in &end.sources {
-        add_address(handle, index, *source, if source.is_ipv4() { 32 } else { 128 }).await?;
-    }
-    Ok(index)
+/// The request that creates the interface.
+pub fn link() -> LinkMessage {
+    LinkVxlan::new(NAME, 0).port(PORT).collect_metadata(true).gpe().learning(false).build()
 }
 
-/// Leads a range of pods to its node.
-pub async fn add_route(handle: &Handle, interface: u32, end: &End, ((network, prefix), node): TunnelRoute) -> Result<()> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network, prefix)?.output_interface(interface);
-    if let Some(source) = end.sources.iter().find(|source| source.is_ipv4() == network.is_ipv4()) {
-        route = route.pref_source(*source)?;
-    }
-    let route = match (end.own(node), node) {
+/// Makes a route through the interface lead to `node`.
+pub fn encapsulate(route: RouteMessageBuilder<IpAddr>, end: &End, node: IpAddr) -> Result<RouteMessageBuilder<IpAddr>> {
+    Ok(match (end.own(node), node) {
         (Some(IpAddr::V4(own)), IpAddr::V4(node)) => {
             route.encap_ip(vec![RouteIpTunnel::Id(NUMBER), RouteIpTunnel::Destination(node), RouteIpTunnel::Source(own)])
         }
         (Some(IpAddr::V6(own)), IpAddr::V6(node)) => {
-            route.encap_ip6(vec![RouteIp6Tunnel::Id(NUMBER), RouteIp6Tunnel::Destination(node), RouteIp6Tunnel::Source(own)])
+            route.encap_ip6(vec![
+                RouteIp6Tunnel::Id(NUMBER),
+                RouteIp6Tunnel::Destination(node),
+                RouteIp6Tunnel::Source(own),
+                // IPv6 drops UDP datagrams without a checksum.
+                RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
+            ])
         }
         _ => bail!("this node has no address from which it could reach {node}"),
-    };
-    let set = handle.route().add(route.build()).replace().execute().await;
-    set.with_context(|| format!("route {network}/{prefix} through the tunnel to {node}"))
-}
-
-/// Takes back a range that was led to its node.
-pub async fn forget(handle: &Handle, (network, prefix): (IpAddr, u8)) -> Result<()> {
-    let Some(interface) = find(handle, NAME).await? else { return Ok(()) };
-    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network, prefix)?.output_interface(interface);
-    // Gone already if the interface was.
-    let _ = handle.route().del(route.build()).execute().await;
-    Ok(())
+    })
 }
 
 /// The table that keeps everybody but these nodes from their interfaces, and lets pods hear from this node by an address to which
-/// they can answer. Pure.
+/// they can answer. It also clamps the TCP segments of pods whose MTU is larger than the tunnel's. Pure.
 pub(super) fn guard(nodes: &[IpAddr]) -> String {
     // What a Service has led here comes from a node and is a pod's all the same.
     let led = format!("udp dport {PORT} ct status dnat");
@@ -128,12 +104,16 @@ pub(super) fn guard(nodes: &[IpAddr]) -> String {
             let _ = writeln!(passing, "    {elsewhere} fib saddr . iif oif missing drop");
         }
     }
+    let tunnels = format!("{{ {NAME}, {} }}", wireguard::NAME);
+    let clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu";
     format!(
         "table inet {NAME}\ndelete table inet {NAME}\ntable inet {NAME} {{\n\
          \x20 chain arriving {{\n    type filter hook input priority -5; policy accept;\n{arriving}  }}\n\
          \x20 chain passing {{\n    type filter hook prerouting priority -5; policy accept;\n{passing}  }}\n\
+         \x20 chain clamp {{\n    type filter hook forward priority mangle; policy accept;\n\
+         \x20   iifname {tunnels} {clamp}\n    oifname {tunnels} {clamp}\n  }}\n\
          \x20 chain leaving {{\n    type nat hook postrouting priority 90; policy accept;\n\
-         \x20   oifname {NAME} fib saddr type local masquerade\n  }}\n}}\n"
+         \x20   oifname {tunnels} fib saddr type local masquerade\n  }}\n}}\n"
     )
 }
 

@@ -124,8 +124,16 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
             // What a user or a controller set stays; what the machine says is said again.
             if let Some(spec) = node.as_object_mut() {
                 spec.remove("spec");
+                spec.remove("status");
             }
             let found: Value = options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
+            if options.external_ips.is_empty() && found["metadata"]["annotations"][object::EXTERNAL_IP_ANNOTATION].is_string() {
+                let removal = serde_json::json!({
+                    "metadata": { "annotations": { object::EXTERNAL_IP_ANNOTATION: null } },
+                    "status": { "addresses": [{ "type": "ExternalIP", "$patch": "delete" }] },
+                });
+                options.client.patch::<Value>(NODES, "", &options.node_name, Some("status"), patch(removal)).await?;
+            }
             events.record_reboot(&found, &object::boot());
             Ok(Conditions::of(&found))
         }

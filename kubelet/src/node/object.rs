@@ -1,6 +1,6 @@
 //! Builds the Node object from the machine's properties. Pure, except that it reads /proc and /etc once.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, net::IpAddr};
 
 use jiff::Timestamp;
 use kontiki_api::{kinds::pod::features, quantity::Quantity, version::GIT_VERSION};
@@ -21,10 +21,17 @@ const IMAGES_MAX: usize = 50;
 /// Annotation of a node whose volumes a controller attaches: Kubernetes' own attaches none to others.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
+/// Marks a Node whose external addresses come from the kubelet's flag, and therefore go with it.
+pub(super) const EXTERNAL_IP_ANNOTATION: &str = "kontiki.io/external-ip";
+/// The addresses that a cloud controller manager should prefer.
+const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
+/// Keeps pods off a node until a cloud controller manager has initialized it.
+const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+
 /// What is true of the node, and since when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
-    /// Why the runtime is not ready.
+    /// Why the runtime or the network is not ready.
     runtime_error: Option<String>,
     health: Health,
     /// Status and time of its last change, by type.
@@ -75,7 +82,7 @@ impl Conditions {
 
     /// Takes note of what is now; says what is news, by the reasons of events.
     pub fn observe(&mut self, health: &Health, now: Timestamp) -> Vec<&'static str> {
-        self.runtime_error = health.runtime.error();
+        self.runtime_error = health.network_error.clone().or_else(|| health.runtime.error());
         self.health = health.clone();
         let mut news = Vec::new();
         for (kind, state) in self.all().map(|(kind, state, ..)| (kind, state)) {
@@ -175,10 +182,27 @@ pub fn describe(options: &Options) -> Value {
     if let Some(id) = &options.configuration.provider_id {
         node["spec"]["providerID"] = json!(id);
     }
-    if !options.taints.is_empty() {
-        node["spec"]["taints"] = options.taints.iter().map(taint).collect();
+    let list = |addresses: &[IpAddr]| json!(addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(","));
+    if !options.external_ips.is_empty() {
+        node["metadata"]["annotations"][EXTERNAL_IP_ANNOTATION] = list(&options.external_ips);
+    }
+    let mut taints = options.taints.clone();
+    if options.has_cloud_provider {
+        node["metadata"]["annotations"][PROVIDED_IP_ANNOTATION] = list(&options.node_ips);
+        node["status"] = json!({ "addresses": addresses(options) });
+        taints.retain(|(key, ..)| key != UNINITIALIZED_TAINT);
+        taints.push((UNINITIALIZED_TAINT.to_owned(), "true".to_owned(), "NoSchedule".to_owned()));
+    }
+    if !taints.is_empty() {
+        node["spec"]["taints"] = taints.iter().map(taint).collect();
     }
     node
+}
+
+fn addresses(options: &Options) -> Value {
+    let internal = options.node_ips.iter().map(|address| json!({ "type": "InternalIP", "address": address }));
+    let external = options.external_ips.iter().map(|address| json!({ "type": "ExternalIP", "address": address }));
+    internal.chain(external).chain([json!({ "type": "Hostname", "address": options.node_name })]).collect()
 }
 
 /// What a node has or gives, by resource.
@@ -216,11 +240,7 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
         json!({ "name": handler.name, "features": features })
     };
     let handlers: Vec<Value> = runtime.handlers.iter().map(handler).collect();
-    let mut addresses: Vec<Value> =
-        options.node_ips.iter().map(|address| json!({ "type": "InternalIP", "address": address })).collect();
-    addresses.push(json!({ "type": "Hostname", "address": options.node_name }));
-    json!({
-        "addresses": addresses,
+    let mut status = json!({
         "capacity": capacity,
         "allocatable": allocatable,
         "conditions": conditions.list(now),
@@ -232,15 +252,18 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
         "nodeInfo": node_info(options),
         // A list that is empty is not there.
         "volumesInUse": Some(&conditions.health.volumes_in_use).filter(|volumes| !volumes.is_empty()),
-    })
+    });
+    if !options.has_cloud_provider {
+        status["addresses"] = addresses(options);
+    }
+    status
 }
 
 /// The strategic patch that makes a node be so. Its key takes two addresses of one type for the same one, so that a list
 /// with two is replaced as a whole.
 pub fn patch(mut node: Value) -> Patch {
     let addresses = node.pointer_mut("/status/addresses").and_then(Value::as_array_mut);
-    if let Some(addresses) = addresses.filter(|addresses| addresses.iter().filter(|one| one["type"] == "InternalIP").count() > 1)
-    {
+    if let Some(addresses) = addresses.filter(|addresses| addresses.iter().filter(|one| one["type"] != "Hostname").count() > 1) {
         addresses.push(json!({ "$patch": "replace" }));
     }
     Patch::Strategic(node)

@@ -185,7 +185,10 @@ fn stop_sandboxes<'a>(sandboxes: impl Iterator<Item = &'a Sandbox>, memory: &Wor
 fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
     let newest = observed.sandboxes.iter().max_by_key(|sandbox| sandbox.attempt);
     let Some(sandbox) = newest.filter(|sandbox| sandbox.state == SandboxState::Ready) else {
-        replace_sandbox(newest, observed, memory, now, plan);
+        plan.actions.extend(stops::all(pod, observed, grace(pod)).into_iter().map(Action::Stop));
+        if plan.actions.is_empty() {
+            replace_sandbox(newest, observed, memory, now, plan);
+        }
         return;
     };
     stop_sandboxes(observed.sandboxes.iter().filter(|old| old.id != sandbox.id), memory, plan);

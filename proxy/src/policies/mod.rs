@@ -154,7 +154,7 @@ impl Policies {
         self.policies.synced().await;
         let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
         let (mut around, mut picture) = (None, Cache::new(&self.node, Vec::new(), Vec::new()));
-        let mut looks = nft::looks(period);
+        let mut looks = nft::Checks::new(period);
         loop {
             let mut changes = self.news.take();
             let policies = self.policies.list();
@@ -171,7 +171,11 @@ impl Policies {
             } else {
                 changes.pods.iter().for_each(|key| picture.set_pod(key, self.known(around.as_ref(), key)));
             }
-            let script: String = tables.iter_mut().map(|table| table.change(&picture, &changes.pods, is_whole)).collect();
+            let mut script: String = tables.iter_mut().map(|table| table.change(&picture, &changes.pods, is_whole)).collect();
+            if !script.is_empty() {
+                let held = tables.iter_mut().filter(|table| table.held == Some(true));
+                script.extend(held.map(|table| table.generation.renew(&name(table.family))));
+            }
             if !script.is_empty()
                 && let Err(error) = apply(script).await
             {
@@ -181,7 +185,8 @@ impl Policies {
                 continue;
             }
             self.covered.send_replace(picture.covered());
-            let held = tables.iter().filter(|table| table.held == Some(true)).map(|table| name(table.family)).collect();
+            let held =
+                tables.iter().map(|table| (name(table.family), (table.held == Some(true)).then_some(table.generation))).collect();
             let lost = nft::wait(&self.news.bell, held, rules::NEVER_EMPTY, &mut looks).await;
             for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
                 table.held = None;
@@ -283,11 +288,19 @@ struct Table {
     state: State,
     /// Whether the kernel has it; nothing is known of what an earlier process left.
     held: Option<bool>,
+    generation: nft::Generation,
 }
 
 impl Table {
     fn new(family: Family, dns: Ipv4Addr) -> Self {
-        Self { family, dns, rules: Rules::new(family), state: State::new(&name(family)), held: None }
+        Self {
+            family,
+            dns,
+            rules: Rules::new(family),
+            state: State::new(&name(family)),
+            held: None,
+            generation: nft::Generation::default(),
+        }
     }
 
     /// The script after which the kernel has what is wanted; empty if there is nothing to do. `pods` have changed since, or all

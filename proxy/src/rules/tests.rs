@@ -24,6 +24,7 @@ fn around() -> NodeContext {
         pod_cidr: "10.244.0.0/16".into(),
         dns_address: "10.96.0.10".parse().ok(),
         loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
+        reserved: Reserved::default(),
     }
 }
 

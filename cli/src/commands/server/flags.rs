@@ -196,6 +196,10 @@ pub struct ClusterFlags {
     /// Do not give LoadBalancer Services the nodes' addresses. Joining servers inherit it
     #[arg(long, num_args = 0..=1, default_missing_value = "true", env = "KONTIKI_DISABLE_LOAD_BALANCER")]
     pub(super) disable_load_balancer: Option<bool>,
+    /// How pod traffic travels between nodes: vxlan (the default of a new cluster), direct or wireguard. Changing it on one server
+    /// switches the cluster
+    #[arg(long, value_name = "MODE", env = "KONTIKI_POD_NETWORK")]
+    pub(super) pod_network: Option<kontiki_kubelet::network::routes::Mode>,
     /// Lifetime of the certificates that this server signs, at most a year
     #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = certificate_lifetime, env = "KONTIKI_CERTIFICATE_LIFETIME")]
     pub(super) certificate_lifetime: Duration,

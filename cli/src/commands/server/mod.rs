@@ -109,6 +109,7 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
         },
         vip: cluster.control_plane_vip.map(|vip| vip.0),
         load_balancer: cluster.disable_load_balancer.map(|is_disabled| !is_disabled),
+        pod_network: cluster.pod_network,
         tls_sans: cluster.tls_san.clone(),
         certificate_lifetime: cluster.certificate_lifetime,
         kubeconfig: std::path::absolute(&cluster.write_kubeconfig).context("--write-kubeconfig")?,

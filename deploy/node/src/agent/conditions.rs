@@ -1,6 +1,7 @@
 //! Publishes the agent's failures outside the kubelet as Node conditions. Each condition exists only while it is true.
+//! A failure that leaves pods without a network also makes the Node NotReady.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
 use jiff::Timestamp;
 use kontiki_api::{
@@ -8,11 +9,18 @@ use kontiki_api::{
     resources::NODES,
 };
 use kontiki_client::{Client, Patch};
-use kontiki_proxy::failures::{Failures, Part};
+use kontiki_kubelet::{health::NodeHealth, network::routes};
+use kontiki_proxy::{
+    endpoints::Family,
+    failures::{Failures, Part},
+};
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{cluster::sleep_with_jitter, disk};
+use crate::{
+    cluster::{machine, sleep_with_jitter},
+    disk,
+};
 
 pub(crate) const SERVICES: &str = "ServiceProxyFailing";
 pub(crate) const POLICIES: &str = "NetworkPolicyFailing";
@@ -20,11 +28,14 @@ pub(crate) const DNS: &str = "ClusterDNSFailing";
 pub(crate) const DNS_CONFIGURATION: &str = "ClusterDNSMisconfigured";
 pub(crate) const RENEWAL: &str = "CertificateRenewalFailing";
 pub(crate) const DISK: &str = "DiskNearlyFull";
-const ALL: [&str; 6] = [SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
+pub(crate) const POD_NETWORK: &str = "PodNetworkFailing";
+const ALL: [&str; 7] = [POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often the Node is compared with unchanged failures, and with none. It may have been recreated or restored from a backup.
 const RESYNC: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
+/// How long the node's address may be missing, as during a DHCP renewal.
+const ADDRESS_GRACE: Duration = Duration::from_secs(10);
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// The message of each true condition, by type.
@@ -33,6 +44,9 @@ type Messages = BTreeMap<&'static str, String>;
 /// The sources of the conditions.
 pub(super) struct Reporter {
     pub network: Failures,
+    pub pod_network: routes::State,
+    pub health: NodeHealth,
+    pub address: IpAddr,
     /// The error of the last certificate renewal, for an agent that renews its own.
     pub renewal: Option<watch::Receiver<Option<String>>>,
     pub directories: [PathBuf; 2],
@@ -41,6 +55,27 @@ pub(super) struct Reporter {
 impl Reporter {
     /// Never returns.
     pub async fn run(self, client: Client, node: String) {
+        tokio::join!(self.publish_conditions(client, node), self.update_readiness());
+    }
+
+    async fn update_readiness(&self) {
+        // An address that the machine has never had may be translated by its network.
+        let mut last_seen = None;
+        loop {
+            if machine::has_address(self.address) {
+                last_seen = Some(Instant::now());
+            }
+            let is_lost = last_seen.is_some_and(|at| at.elapsed() > ADDRESS_GRACE);
+            let address = is_lost.then(|| format!("the machine has lost the node's address, {}", self.address));
+            let base = self.network.current().into_iter().find(|(part, _)| *part == Part::Base(Family::V4));
+            let base = base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
+            let unconnected = self.pod_network.failure.borrow().clone().filter(|_| self.pod_network.ranges.borrow().is_empty());
+            self.health.set_network_error(address.or(base).or(unconnected).as_deref().map(excerpt));
+            sleep_with_jitter(INTERVAL).await;
+        }
+    }
+
+    async fn publish_conditions(&self, client: Client, node: String) {
         let mut published: Option<(Messages, Instant)> = None;
         loop {
             sleep_with_jitter(INTERVAL).await;
@@ -55,16 +90,20 @@ impl Reporter {
 
     fn messages(&self) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
-            Part::Services(_) => (SERVICES, error),
+            Part::Base(_) | Part::Rejected(_) | Part::Services(_) => (SERVICES, error),
             Part::Policies => (POLICIES, error),
             Part::DnsServer => (DNS, error),
             Part::DnsConfiguration => (DNS_CONFIGURATION, error),
         });
         let renewal = self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
         let disk = self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
-        let excerpt = |error: &str| error.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect();
-        network.chain(renewal).chain(disk).map(|(type_, error)| (type_, excerpt(&error))).collect()
+        let paths = self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
+        network.chain(paths).chain(renewal).chain(disk).map(|(type_, error)| (type_, excerpt(&error))).collect()
     }
+}
+
+fn excerpt(error: &str) -> String {
+    error.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
 async fn publish(client: &Client, name: &str, messages: &Messages) -> Result<(), kontiki_client::Error> {

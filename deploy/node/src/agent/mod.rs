@@ -4,6 +4,7 @@ mod certificate_rotation;
 pub(crate) mod conditions;
 mod hooks;
 mod options;
+pub(crate) mod ports;
 mod processes;
 mod runtime;
 mod shim;
@@ -23,10 +24,12 @@ use kontiki_client::{
 use kontiki_kubelet::{
     cgroups::{Hierarchies, capacity},
     configuration::Configuration,
+    health::NodeHealth,
     images::{ImageStore, Puller, providers::Providers, registries::Registries},
-    network::{addresses::PodRange, load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
+    network::{load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
     runtime::embedded,
 };
+pub use kontiki_proxy::reserved::Reserved;
 use kontiki_proxy::{failures::Failures, policies::Policies};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -80,13 +83,13 @@ pub(crate) async fn run_with(
     let client_ca = configuration.client_ca.as_deref().map(read_text).transpose()?;
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
     let client = Client::new(transport, &client::user_agent("kubelet"));
-    let (range_sender, ranges) = watch::channel(Vec::new());
+    let (pod_network, health, reserved) = (routes::State::default(), NodeHealth::default(), ports::reserved(&options));
     let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
     std::fs::create_dir_all(&options.data_dir).with_context(|| format!("create {}", options.data_dir.display()))?;
     files::restrict(&options.data_dir);
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
     let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
-    let runtime = runtime::start(&options, &configuration, hierarchies, ranges, recorder).await?;
+    let runtime = runtime::start(&options, &configuration, hierarchies, &pod_network, recorder).await?;
     let has_external_network = configuration.runtime_endpoint.is_some() || options.cni.is_some();
     let programs_routes = options.pod_routes.is_enabled(has_external_network);
     let routes_pods = programs_routes || !has_external_network;
@@ -97,7 +100,14 @@ pub(crate) async fn run_with(
         .then(|| Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel));
     let annotations = renewal.iter().map(|_| (JOINED_ANNOTATION.to_owned(), "true".to_owned())).collect();
     let (failures, directories) = (Failures::default(), [options.data_dir.clone(), options.log_dir.clone()]);
-    let reporter = conditions::Reporter { network: failures.clone(), renewal, directories };
+    let reporter = conditions::Reporter {
+        network: failures.clone(),
+        pod_network: pod_network.clone(),
+        health: health.clone(),
+        address: options.node_ips[0],
+        renewal,
+        directories,
+    };
     tokio::spawn(cancel.clone().run_until_cancelled_owned(reporter.run(client.clone(), options.node_name.clone())));
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
@@ -106,6 +116,9 @@ pub(crate) async fn run_with(
         cgroups: runtime.cgroups,
         node_name: options.node_name.clone(),
         node_ips: options.node_ips.clone(),
+        external_ips: options.external_ips,
+        has_cloud_provider: options.has_cloud_provider,
+        health,
         labels: options.labels,
         annotations,
         taints: options.taints,
@@ -138,13 +151,25 @@ pub(crate) async fn run_with(
         dns_state_file: options.data_dir.join("dns.json"),
         loopback_load_balancers: options.loopback_load_balancers.map(LoopbackRange::cidr),
         policies,
+        reserved,
+        all_node_addresses: pod_network.node_addresses.subscribe(),
         failures,
     };
     if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
         tokio::spawn(range.route_from_node(*address));
     }
-    let node = routes::Own { name: options.node_name, addresses: options.node_ips };
-    let routes = routes::run(client, node, programs_routes, range_sender, cancel.clone());
+    let (name, addresses, flushes) = (options.node_name, options.node_ips, kontiki_proxy::flushes::watch());
+    run_parts(kubelet, proxy, routes::Options { client, name, addresses, programs_routes, flushes, state: pod_network }, cancel)
+        .await
+}
+
+async fn run_parts(
+    kubelet: kontiki_kubelet::Options,
+    proxy: kontiki_proxy::Options,
+    routes: routes::Options,
+    cancel: CancellationToken,
+) -> Result<()> {
+    let routes = routes::run(routes, cancel.clone());
     tokio::spawn(kontiki_proxy::status::serve_health(HEALTH_PORT, cancel.clone()));
     let result = tokio::try_join!(
         async {
@@ -226,7 +251,7 @@ fn pod_nameservers(configuration: &Configuration, cluster_dns: Ipv4Addr) -> Vec<
 async fn start_embedded_runtime(
     options: &Options,
     hierarchies: Hierarchies,
-    pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pod_network: &routes::State,
     recorder: Recorder,
     pulls_max: usize,
 ) -> Result<embedded::Embedded> {
@@ -247,7 +272,9 @@ async fn start_embedded_runtime(
         load_balancers: options.loopback_load_balancers,
         forget: hooks::flush_conntrack(options.node_ips.clone()),
         node_addresses: options.node_ips.clone(),
-        pod_ranges,
+        pod_ranges: pod_network.ranges.subscribe(),
+        pod_mtu: pod_network.mtu.subscribe(),
+        flushes: kontiki_proxy::flushes::watch(),
         cni: options.cni.clone(),
         recorder,
     };

@@ -30,6 +30,12 @@ pub struct Options {
     pub node_name: String,
     /// The node's IPv4 address, optionally followed by its IPv6 address.
     pub node_ips: Vec<IpAddr>,
+    /// Addresses at which clients outside the cluster's network reach the node.
+    pub external_ips: Vec<IpAddr>,
+    /// Whether a cloud controller manager initializes the Node and maintains its addresses.
+    pub has_cloud_provider: bool,
+    /// The control plane's VIP and further ports, as far as the machine knows them. No Service may capture them.
+    pub reserved: kontiki_proxy::reserved::Reserved,
     /// URLs of the API servers.
     pub servers: Vec<String>,
     /// Directory for images, containers and volumes.

@@ -11,10 +11,9 @@ use kontiki_client::events::Recorder;
 use kontiki_kubelet::{
     cgroups::{CgroupDriver, Hierarchies},
     configuration::Configuration,
-    network::{addresses::PodRange, host_ports},
+    network::{host_ports, load_balancers::LoopbackRange, routes},
     runtime::{CgroupManager, ImageService, RuntimeService, cri},
 };
-use tokio::sync::watch;
 
 use super::Options;
 
@@ -59,7 +58,7 @@ pub(super) async fn start(
     options: &Options,
     configuration: &Configuration,
     hierarchies: Hierarchies,
-    pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pod_network: &routes::State,
     recorder: Recorder,
 ) -> Result<Runtime> {
     if let Some(missing) = hierarchies.missing_controllers().first() {
@@ -73,7 +72,7 @@ pub(super) async fn start(
         if configuration.cgroup_driver == Some(CgroupDriver::Systemd) {
             tracing::warn!("cgroupDriver: systemd applies only to a CRI runtime; the embedded runtime uses cgroupfs");
         }
-        let embedded = super::start_embedded_runtime(options, hierarchies, pod_ranges, recorder, configuration.pulls_max);
+        let embedded = super::start_embedded_runtime(options, hierarchies, pod_network, recorder, configuration.pulls_max);
         return embedded.await.map(Runtime::new);
     };
     // `kontiki uninstall` recognizes a node by this directory.
@@ -82,17 +81,29 @@ pub(super) async fn start(
     ensure!(count == 0, "the embedded runtime still has {count} pods: reboot or run `kontiki uninstall` before using {endpoint}");
     fs::write(&file, endpoint.to_string()).with_context(|| format!("write {}", file.display()))?;
     let load_balancers = options.loopback_load_balancers;
-    if let Err(error) = tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await? {
-        tracing::warn!(error = format!("{error:#}"), "cannot close the node's loopback addresses to pods with a hostPort");
-    }
+    let mut flushes = kontiki_proxy::flushes::watch();
+    protect_loopback(load_balancers).await;
+    tokio::spawn(async move {
+        while flushes.changed().await.is_ok() {
+            if matches!(tokio::task::spawn_blocking(host_ports::is_loopback_protected).await, Ok(Ok(false))) {
+                protect_loopback(load_balancers).await;
+            }
+        }
+    });
     let options = cri::Options {
         endpoint,
         hierarchies,
         cgroup_driver: configuration.cgroup_driver,
         data: options.data_dir.clone(),
-        pod_ranges,
+        pod_ranges: pod_network.ranges.subscribe(),
         load_balancers,
         pulls_max: configuration.pulls_max,
     };
     Ok(Runtime::new(cri::Cri::start(options).await))
+}
+
+async fn protect_loopback(load_balancers: Option<LoopbackRange>) {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await {
+        tracing::warn!(error = format!("{error:#}"), "cannot close the node's loopback addresses to pods with a hostPort");
+    }
 }

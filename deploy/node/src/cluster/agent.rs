@@ -41,6 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
 const CLOCK_BACKOFF: Duration = Duration::from_secs(15);
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+const ADDRESS_MISSES_MAX: u32 = 3;
 pub(crate) const CERTIFICATE: &str = "kubelet";
 
 /// How an agent joins.
@@ -95,6 +97,15 @@ impl Identity {
             cluster_domain,
         })
     }
+}
+
+/// Why an agent has returned. Its containers keep running.
+#[derive(PartialEq, Eq)]
+pub enum Exit {
+    /// It was cancelled.
+    Stopped,
+    /// The caller has to drop the async runtime and enroll again.
+    AddressChanged,
 }
 
 /// An agent that has a certificate.
@@ -186,17 +197,46 @@ impl Enrolled {
     }
 
     /// Runs the agent as [`agent::run`] does, and keeps its server list, its certificate and the host's firewall current.
-    pub async fn run(self, options: agent::Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+    pub async fn run(
+        self,
+        mut options: agent::Options,
+        cancel: CancellationToken,
+        machine_stops: CancellationToken,
+    ) -> Result<Exit> {
+        options.reserved.servers.extend(self.state.get().settings.vip.map(IpAddr::V4));
         agent::warn_if_rotation_is_ignored(&options, true);
         let transport = agent::connect(&options)?;
         let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
         let (rotation_sender, rotation) = watch::channel(None);
         let (renewal_sender, renewal) = watch::channel(None);
+        let (stop, mut has_moved) = (cancel.child_token(), false);
+        let stop_after_move = async {
+            self.wait_for_new_address().await;
+            has_moved = true;
+            stop.cancel();
+            std::future::pending::<()>().await;
+        };
         tokio::select! {
-            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), cancel, machine_stops) => result,
-            () = self.follow_cluster(transport, rotation_sender) => Ok(()),
-            () = self.keep_certificate_current(rotation, renewal_sender) => Ok(()),
+            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), stop.clone(), machine_stops.clone()) => result?,
+            () = self.follow_cluster(transport, rotation_sender) => {}
+            () = self.keep_certificate_current(rotation, renewal_sender) => {}
+            () = stop_after_move => {}
         }
+        Ok(if has_moved && !cancel.is_cancelled() && !machine_stops.is_cancelled() {
+            Exit::AddressChanged
+        } else {
+            Exit::Stopped
+        })
+    }
+
+    /// Returns once a detected address has been gone for several checks and the machine reaches a server from another one.
+    async fn wait_for_new_address(&self) {
+        let mut misses = 0;
+        while misses < ADDRESS_MISSES_MAX || !self.reaches_a_server().await {
+            sleep_with_jitter(ADDRESS_INTERVAL).await;
+            misses = if self.options.addresses.is_empty() && !machine::has_address(self.addresses[0]) { misses + 1 } else { 0 };
+        }
+        tracing::warn!(former = %self.addresses[0], "the machine's address has changed; restarting the agent");
     }
 
     async fn follow_cluster(&self, transport: Arc<HttpsTransport>, rotation: watch::Sender<Option<String>>) {
@@ -234,9 +274,13 @@ impl Enrolled {
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;
+        Ok(!self.reaches_a_server().await)
+    }
+
+    async fn reaches_a_server(&self) -> bool {
         let state = self.state.get();
         let probes = state.servers.iter().map(|server| is_listening((*server, state.settings.api_port).into()));
-        Ok(!futures::future::join_all(probes).await.contains(&true))
+        futures::future::join_all(probes).await.contains(&true)
     }
 
     async fn keep_certificate_current(

@@ -56,6 +56,11 @@ pub(super) fn local_addresses() -> Result<Vec<IpAddr>> {
     Ok(addresses.filter_map(ip).collect())
 }
 
+/// Cheaper than [`local_addresses`] on a node with many pods. In doubt, the machine has the address.
+pub(crate) fn has_address(address: IpAddr) -> bool {
+    !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+}
+
 /// Checks that the machine can run pods, and loads the kernel modules that they need.
 pub(super) fn check_can_run_pods() -> Result<()> {
     ensure!(

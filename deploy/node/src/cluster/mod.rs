@@ -13,7 +13,7 @@ pub(crate) mod certificates;
 mod encryption;
 pub mod join_client;
 mod keys;
-mod machine;
+pub(crate) mod machine;
 pub mod operator;
 pub mod protocol;
 mod records;

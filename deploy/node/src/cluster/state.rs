@@ -33,6 +33,9 @@ pub struct State {
     pub rotation: String,
     /// Servers only.
     pub phase: Phase,
+    /// The `--pod-network` that a server has applied or joined with. Only a different one changes the cluster's setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
 }
 
 /// How far a server has come.
@@ -51,7 +54,17 @@ pub enum Phase {
 
 impl State {
     pub fn new(name: String, addresses: Vec<IpAddr>, settings: Settings, phase: Phase) -> Self {
-        Self { version: VERSION, name, addresses, settings, servers: Vec::new(), epoch: 0, rotation: String::new(), phase }
+        Self {
+            version: VERSION,
+            name,
+            addresses,
+            settings,
+            servers: Vec::new(),
+            epoch: 0,
+            rotation: String::new(),
+            phase,
+            pod_network: None,
+        }
     }
 
     /// Reads the state in `directory`, if there is one.

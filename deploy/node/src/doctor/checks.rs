@@ -7,7 +7,7 @@ use kontiki_deploy::local::preflight::{self, Missing};
 use super::{Finding, Options, observe::Facts, ports};
 
 /// Modules that the kernel loads on first use, in addition to those that a node loads at its start.
-const ON_DEMAND_MODULES: [&str; 4] = ["nft_ct", "nft_nat", "nft_masq", "vxlan"];
+const ON_DEMAND_MODULES: [&str; 3] = ["nft_ct", "nft_nat", "nft_masq"];
 /// Every write to the store waits for an fsync on a quorum of servers.
 const FSYNC_LATENCY_MAX: Duration = Duration::from_millis(10);
 
@@ -16,7 +16,7 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
     let mut add = |check: &'static str, passed: &str, problems: Vec<Finding>| {
         findings.extend(if problems.is_empty() { vec![Finding::ok(check, passed)] } else { problems });
     };
-    let modules = preflight::MODULES.into_iter().chain(ON_DEMAND_MODULES).chain(options.uses_wireguard.then_some("wireguard"));
+    let modules = preflight::MODULES.into_iter().chain(ON_DEMAND_MODULES).chain(options.tunnel().map(|(_, module)| module));
     add("modules", "all are available", modules.filter_map(|name| module(name, facts)).collect());
     let mut programs = failures("programs", &facts.missing_programs);
     programs.extend(outdated_nft(&facts.nft_version));

@@ -13,17 +13,25 @@ mod tests;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use kontiki_kubelet::network::routes::Mode;
 
 /// The intended use of the machine.
 pub struct Options {
     /// Adds the control plane's ports and the store's disk to the checks of a node.
     pub is_server: bool,
-    /// Adds the port and the kernel module of `--pod-network wireguard`.
-    pub uses_wireguard: bool,
+    /// Selects the tunnel's port and kernel module.
+    pub pod_network: Mode,
     /// The CIDRs that a firewall must trust.
     pub pod_cidrs: Vec<String>,
     /// Selects the disk to measure. It need not exist.
     pub data_dir: PathBuf,
+}
+
+impl Options {
+    /// The tunnel's UDP port, and the name of its link type and kernel module.
+    fn tunnel(&self) -> Option<(u16, &'static str)> {
+        Some((self.pod_network.port()?, if self.pod_network == Mode::Wireguard { "wireguard" } else { "vxlan" }))
+    }
 }
 
 /// How a finding affects a node.

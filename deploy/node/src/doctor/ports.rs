@@ -35,11 +35,9 @@ pub(super) fn required(options: &Options) -> Vec<Port> {
     let tcp = |number, purpose| Port { number, protocol: "tcp", purpose, is_remote: true };
     let udp = |number, purpose| Port { protocol: "udp", ..tcp(number, purpose) };
     let local = |number, purpose| Port { is_remote: false, ..tcp(number, purpose) };
-    let mut ports = vec![tcp(10250, "kubelet"), local(HEALTH_PORT, "kubelet health"), udp(4790, "vxlan")];
+    let mut ports = vec![tcp(10250, "kubelet"), local(HEALTH_PORT, "kubelet health")];
     ports.extend([local(10249, "proxy metrics"), local(10256, "proxy health")]);
-    if options.uses_wireguard {
-        ports.push(udp(51871, "wireguard"));
-    }
+    ports.extend(options.tunnel().map(|(port, link_type)| udp(port, link_type)));
     if options.is_server {
         ports.extend([tcp(6443, "API"), local(2379, "store clients"), tcp(2380, "store peers")]);
         ports.extend([local(CONTROLLERS_PORT, "controller metrics"), local(SCHEDULER_PORT, "scheduler metrics")]);

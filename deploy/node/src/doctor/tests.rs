@@ -29,8 +29,12 @@ fn with_firewalld(settings: &str, trusted_sources: &str) -> Facts {
 }
 
 fn problems(facts: &Facts) -> Vec<Finding> {
-    let options =
-        Options { is_server: true, uses_wireguard: true, pod_cidrs: vec!["10.244.0.0/16".into()], data_dir: "/data".into() };
+    let options = Options {
+        is_server: true,
+        pod_network: super::Mode::Wireguard,
+        pod_cidrs: vec!["10.244.0.0/16".into()],
+        data_dir: "/data".into(),
+    };
     checks::all(&options, facts).into_iter().filter(|finding| finding.severity != Severity::Ok).collect()
 }
 
@@ -43,13 +47,13 @@ fn the_minimum_requirements_pass() {
 #[test]
 fn each_problem_is_reported_once_with_its_remedy() {
     let modular = "CONFIG_OVERLAY_FS=y\nCONFIG_WIREGUARD=m\n";
-    let some_ports = "public\n  target: default\n  ports: 2379-6443/tcp 51871/udp\n  source-ports: 10250/tcp";
+    let some_ports = "public\n  target: default\n  ports: 2379-6443/tcp 51871/tcp\n  source-ports: 10250/tcp";
     for (facts, severity, remedy) in [
         (Facts { kernel_release: "5.4.0-200-generic".into(), ..healthy() }, Warning, "upgrade the kernel"),
         (Facts { nft_version: "nftables v0.9.8 (E.D.S.)".into(), ..healthy() }, Failure, "upgrade the package nftables"),
         (Facts { module_index: String::new(), ..healthy() }, Failure, "CONFIG_WIREGUARD"),
         (Facts { module_index: String::new(), kernel_config: modular.into(), ..healthy() }, Warning, "modprobe wireguard"),
-        (with_firewalld(some_ports, "10.244.0.0/16"), Warning, "--zone=public --add-port=10250/tcp --add-port=4790/udp &&"),
+        (with_firewalld(some_ports, "10.244.0.0/16"), Warning, "--zone=public --add-port=10250/tcp --add-port=51871/udp &&"),
         (with_firewalld("public\n  target: ACCEPT", ""), Warning, "--zone=trusted --add-source=10.244.0.0/16 &&"),
         (Facts { is_selinux_enforcing: true, ..healthy() }, Warning, "setenforce 0"),
         (Facts { is_clock_synchronized: false, ..healthy() }, Warning, "set-ntp"),

@@ -4,6 +4,7 @@ use std::{fmt, net::Ipv4Addr};
 
 use anyhow::{Context, Result, bail};
 use kontiki_api::cidr::Cidr;
+use kontiki_kubelet::network::routes::PROBE_LABEL;
 use serde::{
     Deserialize, Deserializer,
     de::{IgnoredAny, MapAccess, Visitor},
@@ -11,8 +12,6 @@ use serde::{
 
 use super::command;
 
-/// The VXLAN interface of the pod network.
-pub(super) const TUNNEL: &str = "kontiki-pods";
 const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods"];
 /// Marks the node's rules in the output of `iptables -S`.
 const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
@@ -43,6 +42,7 @@ struct Link {
 struct Address {
     local: String,
     prefixlen: u8,
+    label: String,
     /// Whether the address has a lifetime.
     dynamic: bool,
 }
@@ -156,7 +156,10 @@ fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
         }
         for address in addr_info.iter().filter(|address| address.prefixlen == 32) {
             let Ok(local) = address.local.parse::<Ipv4Addr>() else { continue };
-            if (owned.cluster_dns == Some(local) && ifname == "lo") || (owned.vip == Some(local) && address.dynamic) {
+            if address.label == PROBE_LABEL
+                || (owned.cluster_dns == Some(local) && ifname == "lo")
+                || (owned.vip == Some(local) && address.dynamic)
+            {
                 commands.push(words(&format!("ip address delete {local}/32 dev {ifname}")));
             }
         }

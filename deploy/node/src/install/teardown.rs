@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::cidr::Cidr;
 use kontiki_deploy::files::remove_if_exists;
+use kontiki_kubelet::network::routes::Mode;
 use kontiki_kubelet::{
     network::{cni, pod::host_interface},
     root_dir,
@@ -111,7 +112,7 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     let veths = list(&sandboxes)?.into_iter().map(|sandbox| host_interface(file_name(&sandbox)));
     let settings = state.map(|state| &state.settings);
     let owned = Owned {
-        links: veths.chain([network::TUNNEL.to_owned()]).collect(),
+        links: veths.chain(Mode::TUNNELS.into_iter().filter_map(Mode::interface).map(str::to_owned)).collect(),
         pod_cidrs: settings
             .iter()
             .flat_map(|settings| settings.cluster_cidr.split(',').map(str::trim))

@@ -87,6 +87,10 @@ pub struct Options {
     pub node_addresses: Vec<IpAddr>,
     /// Addresses for pods, once the node has some: a pod gets one of each range.
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
+    /// The MTU of new pods; `None` for that of the node's interface.
+    pub pod_mtu: watch::Receiver<Option<u32>>,
+    /// Changes when nftables rules may have been flushed.
+    pub flushes: watch::Receiver<()>,
     /// CNI plugins that connect new pods instead of the built-in pod network.
     pub cni: Option<cni::Options>,
     /// Records the failures of CNI plugins that no call returns.

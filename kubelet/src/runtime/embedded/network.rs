@@ -23,6 +23,7 @@ impl Embedded {
                 namespace: format!("/proc/{}/ns/net", record.shim_pid).into(),
                 addresses: record.addresses().collect(),
                 node_addresses: options.node_addresses.clone(),
+                mtu: *options.pod_mtu.borrow(),
                 load_balancers: options.load_balancers,
             };
             blocking("set up the pod network", move || pod::connect(connection)).await?;

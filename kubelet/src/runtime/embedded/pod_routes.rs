@@ -18,10 +18,22 @@ fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::R
 }
 
 impl Embedded {
+    /// A Node that registers again may get another pod CIDR. Sandboxes with addresses of the former one are unreachable.
+    fn retire_unreachable_sandboxes(&self) {
+        let (state, ranges) = (&self.shared.state, self.shared.options.pod_ranges.borrow().clone());
+        let is_foreign = |address: &IpAddr| ranges.iter().any(|range| range.is_like(address) && !range.contains(*address));
+        for (id, addresses) in state.connected() {
+            if addresses.iter().any(is_foreign) {
+                state.retire(&id);
+            }
+        }
+    }
+
     /// Sets the ways that are missing, at the start and whenever they are.
     pub(super) async fn maintain_routes(self) {
         let (mut set, mut told): (Option<Instant>, _) = (None, String::new());
         loop {
+            self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();
             let is_due = set.is_none_or(|set| set.elapsed() >= LOOK_PERIOD);
             let node_addresses = self.shared.options.node_addresses.clone();

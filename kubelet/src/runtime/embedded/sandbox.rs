@@ -136,8 +136,12 @@ impl Embedded {
             // One at a time: the last word counts.
             let _turn = runtime.shared.host_ports.lock();
             let (ports, options) = (runtime.shared.state.host_ports(), &runtime.shared.options);
-            let has_v6 = options.node_addresses.iter().any(IpAddr::is_ipv6);
-            host_ports::apply(&host_ports::ruleset(&ports, has_v6, options.cluster_dns, options.load_balancers))?;
+            let ruleset = runtime.host_port_rules(&ports);
+            if ports.is_empty() {
+                host_ports::apply(&ruleset)
+            } else {
+                host_ports::apply_with_digest(host_ports::IPV4_TABLE, &ruleset)
+            }?;
             // Not before the rules are there that keep the pod from the node's loopback.
             if let Some(added) = added {
                 if added.has_veth() {
@@ -150,26 +154,43 @@ impl Embedded {
         .await
     }
 
+    fn host_port_rules(&self, ports: &[(IpAddr, host_ports::HostPort)]) -> String {
+        let options = &self.shared.options;
+        host_ports::ruleset(
+            ports,
+            options.node_addresses.iter().any(IpAddr::is_ipv6),
+            options.cluster_dns,
+            options.load_balancers,
+        )
+    }
+
+    /// Whether the kernel has the rules of the current host ports, and no others. Blocks.
+    fn has_host_port_rules(&self) -> anyhow::Result<bool> {
+        let (_lock, ports) = (self.shared.host_ports.lock(), self.shared.state.host_ports());
+        if ports.is_empty() {
+            Ok(!host_ports::is_there()?)
+        } else {
+            host_ports::is_current(host_ports::IPV4_TABLE, &self.host_port_rules(&ports))
+        }
+    }
+
     /// Makes the table of the node's ports anew at the start, and whenever somebody has taken it from the kernel.
     pub(super) async fn keep_ports(self) {
-        // The kubelet before this one may have had other rules for them.
-        let mut is_outdated = true;
+        let (mut flushes, mut may_be_stale) = (self.shared.options.flushes.clone(), true);
         loop {
-            if !self.shared.state.host_ports().is_empty() {
-                let is_there = blocking("check host ports", host_ports::is_there).await;
-                if matches!(is_there, Ok(false)) {
-                    tracing::warn!("the hostPort rules are missing from nftables; recreating them");
-                    is_outdated = true;
-                }
-                if is_outdated {
-                    let led = self.sync_host_ports(None).await;
-                    is_outdated = led.is_err();
-                    if let Err(error) = led {
-                        tracing::warn!(%error, "cannot restore the hostPort rules");
-                    }
+            let runtime = self.clone();
+            if (may_be_stale || !self.shared.state.host_ports().is_empty())
+                && matches!(blocking("check host ports", move || runtime.has_host_port_rules()).await, Ok(false))
+            {
+                match self.sync_host_ports(None).await {
+                    Ok(()) => tracing::info!("restored the hostPort rules, which were missing or outdated"),
+                    Err(error) => tracing::warn!(%error, "cannot restore the hostPort rules"),
                 }
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            may_be_stale = tokio::select! {
+                Ok(()) = flushes.changed() => true,
+                () = tokio::time::sleep(LOOK_PERIOD) => false,
+            };
         }
     }
 

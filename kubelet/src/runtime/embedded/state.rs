@@ -17,6 +17,8 @@ const EVENTS_MAX: usize = 1024;
 struct SandboxEntry {
     record: SandboxRecord,
     ready: bool,
+    /// Its shim still runs, but it is reported as not ready, so that the kubelet replaces it.
+    is_retired: bool,
 }
 
 struct ContainerEntry {
@@ -55,7 +57,7 @@ impl State {
 
     pub fn add_sandbox(&self, record: SandboxRecord, ready: bool) {
         let pod_uid = record.pod_uid.clone();
-        self.tables.lock().sandboxes.insert(record.id.clone(), SandboxEntry { record, ready });
+        self.tables.lock().sandboxes.insert(record.id.clone(), SandboxEntry { record, ready, is_retired: false });
         self.notify(&pod_uid);
     }
 
@@ -85,6 +87,15 @@ impl State {
         let tables = self.tables.lock();
         let ready = tables.sandboxes.values().filter(|entry| entry.ready && entry.record.has_veth());
         ready.map(|entry| (entry.record.id.clone(), entry.record.addresses().collect())).collect()
+    }
+
+    /// Makes the kubelet stop the sandbox's containers and create a new one.
+    pub fn retire(&self, id: &str) {
+        if let Some(entry) = self.tables.lock().sandboxes.get_mut(id).filter(|entry| !entry.is_retired) {
+            tracing::info!(pod = entry.record.pod_name, "replacing a sandbox whose address is outside the node's pod CIDR");
+            entry.is_retired = true;
+            self.notify(&entry.record.pod_uid);
+        }
     }
 
     pub fn is_ready(&self, id: &str) -> bool {
@@ -186,7 +197,7 @@ fn describe_sandbox(entry: &SandboxEntry) -> Sandbox {
         pod_name: entry.record.pod_name.clone(),
         pod_namespace: entry.record.pod_namespace.clone(),
         attempt: entry.record.attempt,
-        state: if entry.ready { SandboxState::Ready } else { SandboxState::NotReady },
+        state: if entry.ready && !entry.is_retired { SandboxState::Ready } else { SandboxState::NotReady },
         ips: entry.record.addresses().map(|address| address.to_string()).collect(),
         created_at: entry.record.created_at,
     }

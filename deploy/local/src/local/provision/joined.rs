@@ -15,7 +15,7 @@ use crate::{
 
 /// The settings of a node that joins through `entry`, or creates the cluster without one.
 pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<Identity> {
-    let membership = match entry {
+    let mut membership = match entry {
         Some(server) => json!({ "join": server.api_server(), "token-file": paths.token(&node.name) }),
         None => json!({ "cluster-init": true }),
     };
@@ -24,6 +24,8 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
     }
     if entry.is_none() && !join::has_joined(paths, node) {
         seed_keys(paths, node, keys)?;
+        // The nodes share a bridge, so a tunnel would only cost time.
+        membership["pod-network"] = "direct".into();
     }
     let server = json!({
         "data-dir": paths.node(&node.name),

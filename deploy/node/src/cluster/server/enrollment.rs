@@ -118,6 +118,7 @@ async fn join(options: &Options, join: &Join) -> Result<State> {
     let sealed = response.sealed_keys.context("the server sent no keys")?;
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
     let mut state = State::new(name, addresses, response.settings, Phase::Joining);
+    state.pod_network = options.pod_network;
     (state.servers, state.epoch, state.rotation) = (info.servers, info.epoch, info.rotation.unwrap_or_default());
     Ok(state)
 }

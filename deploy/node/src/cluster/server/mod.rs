@@ -72,6 +72,8 @@ pub struct Options {
     pub vip: Option<Option<Ipv4Addr>>,
     /// Replaces the stored or inherited [`Settings::load_balancer`].
     pub load_balancer: Option<bool>,
+    /// `--pod-network`.
+    pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
     /// Additional names and addresses in the API's certificate.
     pub tls_sans: Vec<String>,
     /// Lifetime of the certificates that this server signs.
@@ -266,13 +268,16 @@ impl Enrolled {
 
 /// Runs a server's agent. If it fails the server keeps running, because the quorum may depend on it.
 async fn run_agent(
-    agent: EmbeddedAgent,
+    mut agent: EmbeddedAgent,
     transport: Arc<HttpsTransport>,
     running: Arc<Running>,
     api: Handle,
     cancel: CancellationToken,
 ) -> Result<()> {
     agent::warn_if_rotation_is_ignored(&agent.options, true);
+    let (reserved, server) = (&mut agent.options.reserved, &running.server);
+    reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
+    reserved.ports.extend([("TCP", server.options.store_client_port), ("TCP", server.options.store_peer_port)]);
     // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
     drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
     if let Err(error) = agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops).await {

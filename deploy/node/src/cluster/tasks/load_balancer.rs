@@ -106,8 +106,8 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     let nodes = Reflector::<Node>::start(client.clone(), NODES, all(), move |_| on_node.notify_one(), cancel);
     tokio::join!(services.synced(), nodes.synced());
     let options = &running.server.options;
-    let tcp = [22, 10248, 10250, 10256, 10257, 10259, options.store_client_port, options.store_peer_port];
-    let reserved: Vec<u16> = tcp.into_iter().chain([running.server.settings().api_port]).chain(options.kubelet_port).collect();
+    let tcp = [22, options.store_client_port, options.store_peer_port, running.server.settings().api_port];
+    let reserved = crate::agent::ports::with(tcp.into_iter().chain(options.kubelet_port));
     loop {
         let mut result = Ok(());
         if running.is_leader() && services.list().iter().any(|service| service.is_handled()) {
@@ -125,7 +125,7 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
 fn plan(
     mut services: Vec<(ObjectKey, Arc<Service>)>,
     mut nodes: Vec<(ObjectKey, Arc<Node>)>,
-    reserved: &[u16],
+    reserved: &[(&str, u16)],
 ) -> Vec<(ObjectKey, Outcome)> {
     let is_ready = |node: &Node| node.status.conditions.iter().any(|entry| entry.r#type == "Ready" && entry.status == "True");
     nodes.retain(|(_, node)| is_ready(node) && !node.metadata.labels.contains_key(EXCLUDE_LABEL));
@@ -135,7 +135,8 @@ fn plan(
     services.sort_by_cached_key(|(key, service)| {
         (service.ingress().is_empty(), service.metadata.creation_timestamp.clone(), key.clone())
     });
-    let owner = |port: &u16| (Port { protocol: "TCP".to_owned(), port: *port }, "the nodes themselves".to_owned());
+    let owner =
+        |&(protocol, port): &(&str, u16)| (Port { protocol: protocol.to_owned(), port }, "the nodes themselves".to_owned());
     let mut owners: HashMap<Port, String> = reserved.iter().map(owner).collect();
     let mut plan = Vec::new();
     for (key, service) in services {
@@ -162,11 +163,11 @@ fn plan(
 }
 
 impl Node {
-    /// Its first internal address of each family. The node reports them itself, so their number is not trusted.
+    /// One address of each family, an external one if it has any. The node reports them itself, so their number is not trusted.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let internal =
-            || self.status.addresses.iter().filter(|entry| entry.r#type == "InternalIP").flat_map(|entry| entry.address.parse());
-        internal().find(IpAddr::is_ipv4).into_iter().chain(internal().find(IpAddr::is_ipv6))
+        let of_type = |kind: &'static str| self.status.addresses.iter().filter(move |entry| entry.r#type == kind);
+        let all = || of_type("ExternalIP").chain(of_type("InternalIP")).flat_map(|entry| entry.address.parse());
+        all().find(IpAddr::is_ipv4).into_iter().chain(all().find(IpAddr::is_ipv6))
     }
 }
 
@@ -246,7 +247,7 @@ mod tests {
             service("former", "ClusterIP", 81, assigned),
             service("new", "LoadBalancer", 81, json!({})),
         ];
-        let planned = plan(services, vec![node("192.0.2.1", "True"), node("192.0.2.2", "False")], &[6443]);
+        let planned = plan(services, vec![node("192.0.2.1", "True"), node("192.0.2.2", "False")], &[("TCP", 6443)]);
         let planned: Vec<_> = planned.into_iter().map(|(key, outcome)| (key.name, outcome)).collect();
         let expected = [
             ("former", Outcome::Released),

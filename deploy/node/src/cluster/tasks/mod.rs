@@ -5,6 +5,7 @@ pub(super) mod firewall;
 mod learners;
 mod load_balancer;
 mod manifests;
+mod pod_network;
 mod upkeep;
 mod vip;
 

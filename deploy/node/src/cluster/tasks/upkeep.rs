@@ -70,6 +70,7 @@ pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Crea
     let (mut published, mut needs_label) = (None, has_node);
     loop {
         let sync = async {
+            super::pod_network::sync(&running).await?;
             if running.server.state.get().phase == Phase::Creating {
                 on_created(&complete_cluster(&running).await?);
             }

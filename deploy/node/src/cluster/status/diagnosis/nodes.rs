@@ -45,6 +45,7 @@ impl<'a> Diagnosis<'a> {
         let is_up = |node: &&Object| !self.down.contains(node.metadata.name.as_str()) && !is_leaving(node);
         let nodes: Vec<&Object> = self.observed.nodes().iter().filter(is_up).collect();
         self.check_disks(&nodes);
+        self.check_pod_network(&nodes);
         let unrecorded = self.check_certificates(&nodes, now);
         for (kind, description, remedy) in CONDITIONS {
             let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
@@ -106,6 +107,29 @@ impl<'a> Diagnosis<'a> {
                 self.add_down("NodeDown", name, &format!("{name} is not registered"), format!("see {}", self.log_command(name)));
             }
         }
+    }
+
+    /// Both ends of a failed path report the same message, which names them.
+    fn check_pod_network(&mut self, nodes: &[&'a Object]) {
+        let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
+        for node in nodes {
+            if let Some(condition) = node.condition(conditions::POD_NETWORK, "True") {
+                by_message.entry(&condition.message).or_default().push(&node.metadata.name);
+            }
+        }
+        by_message.retain(|message, _| match message.split(' ').collect::<Vec<_>>()[..] {
+            ["between", one, "and", other, ..] => {
+                [one, other].iter().all(|end| nodes.iter().any(|node| node.metadata.name == *end))
+            }
+            _ => true,
+        });
+        let problem = |(text, names): (&str, Vec<&str>)| {
+            let (cause, remedy) = text.rsplit_once("; ").unwrap_or((text, DRAIN));
+            let place = if cause.starts_with("between ") { String::new() } else { format!(" on {}", abbreviate(&names)) };
+            let message = format!("the pod network fails{place}: {cause}");
+            super::Problem { kind: conditions::POD_NETWORK, message, remedy: remedy.replace("NODE", names[0]) }
+        };
+        self.add_first(by_message.into_iter().map(problem).collect(), "nodes -o yaml");
     }
 
     fn check_disks(&mut self, nodes: &[&'a Object]) {

@@ -1,0 +1,28 @@
+//! The ports that Kontiki listens on, which no Service may take.
+
+use kontiki_kubelet::network::routes::Mode;
+use kontiki_proxy::reserved::{Port, Reserved};
+
+use super::{HEALTH_PORT, Options};
+use crate::server::{CONTROLLERS_PORT, SCHEDULER_PORT};
+
+/// The kubelet's default port, and the proxy's for metrics and health checks.
+const OF_AGENTS: [u16; 3] = [10250, 10249, 10256];
+/// The store's default ports. Only a server knows whether they were changed.
+const OF_STORE: [u16; 2] = [2379, 2380];
+
+/// The fixed ports, and these TCP ports.
+pub(crate) fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
+    let tcp = tcp.into_iter().chain(OF_AGENTS).chain(OF_STORE).chain([HEALTH_PORT, CONTROLLERS_PORT, SCHEDULER_PORT]);
+    let udp = Mode::TUNNELS.into_iter().filter_map(Mode::port);
+    tcp.map(|port| ("TCP", port)).chain(udp.map(|port| ("UDP", port))).collect()
+}
+
+pub(super) fn reserved(options: &Options) -> Reserved {
+    let mut reserved = options.reserved.clone();
+    // The last URL may be that of a load balancer, with a common port such as 443.
+    let api_port = options.servers.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());
+    reserved.ports.extend(with(api_port.into_iter().chain([options.port])));
+    reserved.servers.extend(&options.node_ips);
+    reserved
+}

@@ -1,0 +1,390 @@
+//! Programs the tunnels' interfaces and the routes to other nodes' pods. It caches what it has set, so a sync without changes is cheap.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+use futures::TryStreamExt;
+use rtnetlink::{
+    Handle, LinkUnspec, LinkWireguard, RouteMessageBuilder,
+    packet_route::{
+        address::{AddressAttribute, AddressMessage, AddressScope},
+        route::{RouteMessage, RouteType},
+    },
+};
+
+use super::{Mode, mode::USE_VXLAN};
+use crate::network::{
+    host_ports,
+    namespace::{add_address, find, index_of},
+    route_table::{self, Range},
+    tunnel::{self, End},
+    wireguard,
+};
+
+/// How often everything is set again, because a network manager may remove what it does not know.
+const RESYNC: Duration = Duration::from_secs(30);
+/// The metric of unreachable routes, which any other route overrides.
+const LAST: u32 = 1 << 20;
+/// The table of the tunnels' firewall rules.
+const GUARD: [&str; 2] = ["inet", tunnel::NAME];
+/// The label of the probed address on the loopback interface.
+pub const PROBE_LABEL: &str = "lo:kontiki";
+
+/// The mode and the peer's address for each pod CIDR. `None` makes it unreachable, so that nothing takes the default route.
+pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
+
+/// A route that the kernel has accepted.
+struct Installed {
+    requested: Option<(Mode, IpAddr)>,
+    /// The tunnel that it leads through.
+    tunnel: Option<Mode>,
+    message: RouteMessage,
+    is_verified: bool,
+}
+
+pub struct Kernel {
+    handle: Handle,
+    end: End,
+    resynced: Option<Instant>,
+    routes: BTreeMap<Range, Installed>,
+    /// The index of each tunnel's interface that has been set up since the last resync.
+    interfaces: BTreeMap<Mode, u32>,
+    /// Whether the tunnels' firewall rules are installed for the current nodes.
+    is_guarded: bool,
+    public_key: Option<String>,
+    wireguard_peers: Option<wireguard::Peers>,
+}
+
+impl Kernel {
+    pub fn new(handle: Handle) -> Self {
+        Self {
+            handle,
+            end: End::default(),
+            resynced: None,
+            routes: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
+            is_guarded: false,
+            public_key: None,
+            wireguard_peers: None,
+        }
+    }
+
+    pub fn public_key(&self) -> Option<String> {
+        self.public_key.clone()
+    }
+
+    /// The tunnel of the route to `range`, if it has one.
+    pub fn tunnel_to(&self, range: Range) -> Option<Mode> {
+        self.routes.get(&range)?.tunnel
+    }
+
+    /// The tunnels that routes lead through.
+    pub fn tunnels_in_use(&self) -> BTreeSet<Mode> {
+        self.routes.values().filter_map(|route| route.tunnel).collect()
+    }
+
+    /// Begins a sync, and invalidates what is outdated.
+    pub async fn update(&mut self, end: End) -> Result<()> {
+        self.is_guarded &= end.nodes == self.end.nodes;
+        let is_due = (&end.sources, end.mtu) != (&self.end.sources, self.end.mtu)
+            || self.resynced.is_none_or(|at| at.elapsed() >= RESYNC)
+            || route_table::lacks(self.routes.keys().copied());
+        self.end = end;
+        if is_due {
+            self.resynced = Some(Instant::now());
+            self.interfaces.clear();
+            self.routes.values_mut().for_each(|route| route.is_verified = false);
+            self.check_guard().await;
+            self.set_probe_address().await?;
+        }
+        Ok(())
+    }
+
+    /// Notices a flush of the tunnels' firewall rules.
+    pub async fn check_guard(&mut self) {
+        let nodes = self.end.nodes.clone();
+        let check = move || host_ports::is_current(GUARD, &tunnel::guard(&nodes));
+        self.is_guarded = self.is_guarded && matches!(tokio::task::spawn_blocking(check).await, Ok(Ok(true)));
+    }
+
+    /// Sets up a tunnel's interface and returns its index; `None` for a mode without one.
+    pub async fn open(&mut self, mode: Mode) -> Result<Option<u32>> {
+        let Some((name, port)) = mode.interface().zip(mode.port()) else { return Ok(None) };
+        if !self.is_guarded {
+            let rules = tunnel::guard(&self.end.nodes);
+            tokio::task::spawn_blocking(move || host_ports::apply_with_digest(GUARD, &rules))
+                .await?
+                .context("install the tunnel's firewall rules")?;
+            self.is_guarded = true;
+        }
+        if let Some(index) = self.interfaces.get(&mode) {
+            return Ok(Some(*index));
+        }
+        if find(&self.handle, name).await?.is_none() {
+            let link = if mode == Mode::Wireguard { LinkWireguard::new(name).build() } else { tunnel::link() };
+            let created = self.handle.link().add(link).execute().await;
+            created.with_context(|| format!("create {name}, which needs the kernel module {mode}"))?;
+            self.wireguard_peers = None;
+        }
+        if mode == Mode::Wireguard {
+            self.public_key = Some(wireguard::initialize().await?);
+        }
+        let index = index_of(&self.handle, name).await?;
+        let up = self.handle.link().set(LinkUnspec::new_with_index(index).mtu(self.end.mtu).up().build()).execute().await;
+        up.with_context(|| format!("start {name} on UDP port {port}"))?;
+        for source in &self.end.sources {
+            add_address(&self.handle, index, *source, if source.is_ipv4() { 32 } else { 128 }).await?;
+        }
+        self.remove_former_addresses(index, |address| address.header.scope == AddressScope::Universe).await?;
+        self.interfaces.insert(mode, index);
+        Ok(Some(index))
+    }
+
+    /// Deletes a tunnel's interface, so that it accepts no more traffic.
+    pub async fn close(&mut self, mode: Mode) -> Result<()> {
+        if let Some(name) = mode.interface()
+            && let Some(index) = find(&self.handle, name).await?
+        {
+            self.handle.link().del(index).execute().await.with_context(|| format!("delete {name}"))?;
+        }
+        self.interfaces.remove(&mode);
+        self.public_key.take_if(|_| mode == Mode::Wireguard);
+        Ok(())
+    }
+
+    pub async fn set_wireguard_peers(&mut self, peers: wireguard::Peers) -> Result<()> {
+        if self.interfaces.contains_key(&Mode::Wireguard) && self.wireguard_peers.as_ref() != Some(&peers) {
+            wireguard::set_peers(&peers, &self.wireguard_peers.take().unwrap_or_default()).await?;
+            self.wireguard_peers = Some(peers);
+        }
+        Ok(())
+    }
+
+    /// Returns the first error, after it has tried every route. A route that cannot be replaced stays.
+    pub async fn set_routes(&mut self, wanted: &Routes) -> Result<()> {
+        // An unreachable route has another metric, so it does not replace an ordinary one.
+        let is_obsolete = |range: &Range, route: &mut Installed| {
+            wanted.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
+        };
+        for (_, route) in self.routes.extract_if(.., is_obsolete).collect::<Vec<_>>() {
+            // It may have gone with its interface.
+            drop(self.handle.route().del(route.message).execute().await);
+        }
+        let (mut result, mut tunneled) = (Ok(()), Vec::new());
+        for (range, path) in wanted {
+            if self.routes.get(range).is_none_or(|route| !route.is_verified || route.requested != *path) {
+                match self.add_plain_route(*range, *path).await {
+                    Ok(tunnel) => tunneled.extend(tunnel.zip(*path).map(|(tunnel, path)| (tunnel, *range, path))),
+                    Err(error) => result = result.and(Err(error)),
+                }
+            }
+        }
+        for tunnel in tunneled.iter().map(|(tunnel, ..)| *tunnel).chain(self.tunnels_in_use()).collect::<BTreeSet<_>>() {
+            result = result.and(self.open(tunnel).await.map(drop));
+        }
+        for (tunnel, range, path) in tunneled {
+            result = result.and(self.add_tunnel_route(tunnel, range, path).await);
+        }
+        result
+    }
+
+    /// Returns the tunnel that the route needs instead, if it needs one.
+    async fn add_plain_route(&mut self, range: Range, path: Option<(Mode, IpAddr)>) -> Result<Option<Mode>> {
+        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?;
+        let route = match path {
+            None => route.kind(RouteType::Unreachable).priority(LAST),
+            Some((Mode::Auto | Mode::Direct, node)) => route.gateway(node)?,
+            Some((tunnel, _)) => return Ok(Some(tunnel)),
+        };
+        match (self.install(range, path, None, route.build()).await, path) {
+            (Err(error), Some((Mode::Auto, node))) if self.end.is_needed(&error, node) => Ok(Some(Mode::Vxlan)),
+            (Err(error), Some((_, node))) if self.end.is_needed(&error, node) => {
+                bail!("the mode is direct, but {node} is not on this node's link; {USE_VXLAN}")
+            }
+            (result, _) => result.map(|()| None).with_context(|| format!("add the route to {}/{}", range.0, range.1)),
+        }
+    }
+
+    async fn add_tunnel_route(&mut self, tunnel: Mode, range: Range, path: (Mode, IpAddr)) -> Result<()> {
+        let interface = *self.interfaces.get(&tunnel).context("the tunnel has no interface")?;
+        let mut route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?.output_interface(interface);
+        if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4() == range.0.is_ipv4()) {
+            route = route.pref_source(*source)?;
+        }
+        if tunnel == Mode::Vxlan {
+            route = tunnel::encapsulate(route, &self.end, path.1)?;
+        }
+        let installed = self.install(range, Some(path), Some(tunnel), route.build()).await;
+        installed.with_context(|| format!("route {}/{} through the tunnel to {}", range.0, range.1, path.1))
+    }
+
+    async fn install(
+        &mut self,
+        range: Range,
+        requested: Option<(Mode, IpAddr)>,
+        tunnel: Option<Mode>,
+        message: RouteMessage,
+    ) -> Result<(), rtnetlink::Error> {
+        self.handle.route().add(message.clone()).replace().execute().await?;
+        self.routes.insert(range, Installed { requested, tunnel, message, is_verified: true });
+        Ok(())
+    }
+
+    /// With the scope of the host, the kernel never chooses the address as the source of other traffic.
+    async fn set_probe_address(&self) -> Result<()> {
+        let (loopback, label) = (index_of(&self.handle, "lo").await?, AddressAttribute::Label(PROBE_LABEL.to_owned()));
+        if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4()) {
+            let mut request = self.handle.address().add(loopback, *source, 32).replace();
+            request.message_mut().header.scope = AddressScope::Host;
+            request.message_mut().attributes.push(label.clone());
+            request.execute().await.with_context(|| format!("add the address {source}"))?;
+        }
+        self.remove_former_addresses(loopback, |address| address.attributes.contains(&label)).await
+    }
+
+    /// A former pod CIDR of this node may belong to another one.
+    async fn remove_former_addresses(&self, interface: u32, is_own: impl Fn(&AddressMessage) -> bool) -> Result<()> {
+        let addresses: Vec<_> = self.handle.address().get().set_link_index_filter(interface).execute().try_collect().await?;
+        for address in addresses.into_iter().filter(is_own) {
+            if !self.end.sources.iter().any(|source| address.attributes.contains(&AddressAttribute::Address(*source))) {
+                self.handle.address().del(address).execute().await.context("remove the address of a former pod CIDR")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader},
+        process::{Command, Stdio},
+    };
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+    use crate::network::{
+        addresses::PodRange,
+        namespace::{inside, on_thread, with_netlink},
+    };
+
+    #[test]
+    #[ignore = "needs root"]
+    fn routes_come_back_and_do_without_each_other() {
+        let ip = |arguments: &str| -> String {
+            let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
+            assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+            String::from_utf8(output.stdout).unwrap()
+        };
+        // The thread's namespace, which ends with it.
+        on_thread(move || {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            for step in ["link add near type veth peer name far", "address add 10.0.0.1/24 dev near", "link set near up"] {
+                ip(step);
+            }
+            with_netlink(async |handle| {
+                let route = |range: &str, via: Option<&str>| {
+                    (PodRange::parse(range).unwrap().network(), via.map(|via| (Mode::Auto, via.parse::<IpAddr>().unwrap())))
+                };
+                let elsewhere = route("10.243.1.0/24", Some("192.168.7.2"));
+                let wanted = Routes::from([elsewhere, route("10.244.0.0/24", None), route("10.244.1.0/24", Some("10.0.0.2"))]);
+                let mut kernel = Kernel::new(handle);
+                for _ in 0..2 {
+                    kernel.update(End::default()).await?;
+                    let done = kernel.set_routes(&wanted).await;
+                    assert!(done.is_err(), "there is no way to one");
+                    let found = ip("route show");
+                    assert!(
+                        found.contains("unreachable 10.244.0.0/24") && found.contains("10.244.1.0/24 via 10.0.0.2"),
+                        "{found}"
+                    );
+                    ip("route flush root 10.244.0.0/16");
+                }
+                Ok(())
+            })
+        })
+        .unwrap();
+    }
+
+    /// Two links with a node on each, whose processes are the arguments, and a router between them.
+    const LINKS: &str = r#"
+        ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward; link=1
+        for node; do
+            ip link add to$link type veth peer name eth0 netns $node
+            ip address add 10.$link.0.1/24 dev to$link; ip link set to$link up
+            nsenter --net=/proc/$node/ns/net sh -ec "ip link set lo up; ip link set eth0 up
+                ip address add 10.$link.0.5/24 dev eth0; ip route add default via 10.$link.0.1"
+            link=$((link + 1))
+        done"#;
+    /// The router speaks to the second node in the name of a pod; then the first node does in its own.
+    const TALK: &str = r#"
+import ctypes, os, socket, struct, sys
+here = os.open("/proc/self/ns/net", os.O_RDONLY)
+def at(node):
+    assert ctypes.CDLL(None).setns(os.open(f"/proc/{node}/ns/net", os.O_RDONLY) if node else here, 0) == 0
+def total(data):
+    found = sum(struct.unpack(f"!{len(data) // 2}H", data))
+    while found >> 16: found = (found & 0xffff) + (found >> 16)
+    return ~found & 0xffff
+first, second = sys.argv[1:]
+at(second); heard = socket.socket(type=socket.SOCK_DGRAM); heard.settimeout(10); heard.bind(("10.244.2.0", 99))
+ends = socket.inet_aton("10.244.1.7") + socket.inet_aton("10.244.2.0")
+header = lambda check: struct.pack("!BBHHHBBH", 0x45, 0, 34, 1, 0, 64, 17, check) + ends
+false = header(total(header(0))) + struct.pack("!HHHH", 99, 99, 14, 0) + b"router"
+at(None); socket.socket(type=socket.SOCK_DGRAM).sendto(b"\x0c\0\0\1\0\0\1\0" + false, ("10.2.0.5", 4790))
+at(first); socket.socket(type=socket.SOCK_DGRAM).sendto(b"node", ("10.244.2.0", 99))
+data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn nodes_on_other_links_are_reached_and_nobody_speaks_in_their_name() {
+        // The thread's namespace, which ends with it.
+        on_thread(|| {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            let node =
+                || Command::new("unshare").args(["--net", "sh", "-c", "echo; exec sleep 60"]).stdout(Stdio::piped()).spawn();
+            let mut nodes = [node()?, node()?];
+            for node in &mut nodes {
+                BufReader::new(node.stdout.take().unwrap()).read_line(&mut String::new())?;
+            }
+            let ids = [&nodes[0], &nodes[1]].map(|node| node.id().to_string());
+            let run = |program: &[&str]| {
+                let output = Command::new(program[0]).args(&program[1..]).args(&ids).output().unwrap();
+                assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+                String::from_utf8(output.stdout).unwrap().trim().to_owned()
+            };
+            run(&["sh", "-ec", LINKS, "sh"]);
+            let address = |text: String| text.parse::<IpAddr>().unwrap();
+            for (own, other) in [(1, 2), (2, 1)] {
+                let end = End {
+                    own: vec![address(format!("10.{own}.0.5"))],
+                    sources: vec![address(format!("10.244.{own}.0"))],
+                    nodes: [1, 2].map(|link| address(format!("10.{link}.0.5"))).into(),
+                    mtu: 1444,
+                };
+                let way = ((address(format!("10.244.{other}.0")), 24), Some((Mode::Auto, address(format!("10.{other}.0.5")))));
+                let place = format!("/proc/{}/ns/net", ids[own - 1]);
+                inside(place.as_ref(), async move |handle| {
+                    let mut kernel = Kernel::new(handle);
+                    kernel.update(end).await?;
+                    kernel.set_routes(&Routes::from([way])).await
+                })?;
+            }
+            // The router may be a node as well.
+            host_ports::apply(&tunnel::guard(&[1, 2].map(|link| address(format!("10.{link}.0.5")))))?;
+            let said = run(&["python3", "-c", TALK]);
+            for node in &mut nodes {
+                node.kill()?;
+                node.wait()?;
+            }
+            assert_eq!(said, "node 10.244.1.0");
+            Ok(())
+        })
+        .unwrap();
+    }
+}

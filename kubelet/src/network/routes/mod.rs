@@ -1,0 +1,259 @@
+//! Connects this node's pods with those of the other nodes, in the cluster's [`Mode`].
+//!
+//! A node sets up the mode's interface and then announces the mode on its Node. Both ends derive a path's mode from the same two
+//! announcements, so they agree on it.
+
+mod kernel;
+mod mode;
+mod plan;
+mod probe;
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, anyhow, bail};
+use kontiki_api::resources::{CONFIG_MAPS, NODES};
+use kontiki_client::{
+    Client, Patch,
+    reflector::{Change, Reflector, ReflectorOptions},
+};
+use rtnetlink::Handle;
+use serde_json::{Value, json};
+use tokio::sync::{Notify, watch};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+pub use self::{
+    kernel::PROBE_LABEL,
+    mode::{CONFIG_MAP, MODE_KEY, Mode},
+};
+use self::{
+    kernel::{Kernel, Routes},
+    plan::{Announcement, Node, Peer},
+};
+use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::End, wireguard};
+
+/// The longest time between two syncs, and the deadline of a request within one.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of `--pod-routes`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PodRoutes {
+    /// Only for the built-in pod network.
+    #[default]
+    Auto,
+    /// Also for CNI plugins that connect pods only within a node, such as `ptp` and `bridge`.
+    Always,
+    /// Something else connects the nodes' pod CIDRs.
+    Never,
+}
+
+impl PodRoutes {
+    /// `is_network_external` is true if CNI plugins or a CRI runtime set up the pods' network.
+    pub fn is_enabled(self, is_network_external: bool) -> bool {
+        self == Self::Always || (self == Self::Auto && !is_network_external)
+    }
+}
+
+/// What [`run`] publishes for the other parts of the agent. Clones share the channels.
+#[derive(Clone, Default)]
+pub struct State {
+    /// The node's pod CIDRs, one of each family. Empty until pods can be connected.
+    pub ranges: watch::Sender<Vec<PodRange>>,
+    /// The MTU of new pods; `None` for that of the node's interface.
+    pub mtu: watch::Sender<Option<u32>>,
+    /// The internal and external addresses of all nodes.
+    pub node_addresses: watch::Sender<Arc<BTreeSet<IpAddr>>>,
+    /// Why pod traffic to some node does not work as configured.
+    pub failure: watch::Sender<Option<String>>,
+}
+
+/// The inputs of [`run`].
+pub struct Options {
+    /// A client with the node's credentials.
+    pub client: Client,
+    /// The node's name.
+    pub name: String,
+    /// Its addresses. Other families are left alone.
+    pub addresses: Vec<IpAddr>,
+    /// If false, no route or interface is added or removed.
+    pub programs_routes: bool,
+    /// Changes when nftables rules may have been flushed.
+    pub flushes: watch::Receiver<()>,
+    /// Receives the results.
+    pub state: State,
+}
+
+/// Wakes the receivers only if the value differs, and returns whether it does.
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != *current)
+}
+
+fn notify_on_change<T: PartialEq>(changed: &Arc<Notify>) -> impl Fn(&Change<T>) + use<T> {
+    let changed = Arc::clone(changed);
+    move |change| {
+        if change.old != change.new {
+            changed.notify_one();
+        }
+    }
+}
+
+/// Enables forwarding, and maintains the routes and the [`State`] until `cancel`. The routes stay afterwards.
+pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
+    let (connection, handle, _) = rtnetlink::new_connection().context("open netlink")?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let (targets, (outcome_sender, outcome)) = (watch::Sender::default(), watch::channel(probe::Outcome::default()));
+    let _probes = AbortOnDropHandle::new(tokio::spawn(probe::run(targets.subscribe(), outcome_sender)));
+    let router = Router { options, kernel: Kernel::new(handle.clone()), handle, targets, outcome };
+    cancel.run_until_cancelled(Box::pin(router.run(&cancel))).await;
+    Ok(())
+}
+
+/// Waits for the setting's ConfigMap. Servers of earlier releases have none, and forbid reading it.
+async fn wait_for_setting(client: &Client, setting: &Reflector<Value>) {
+    let forbidden = async {
+        while !client
+            .get::<Value>(CONFIG_MAPS, CONFIG_MAP.0, CONFIG_MAP.1)
+            .await
+            .is_err_and(|error| error.status().is_some_and(|status| status.code == 403))
+        {
+            tokio::time::sleep(INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
+        }
+    };
+    tokio::select! {
+        () = setting.synced() => {}
+        () = forbidden => {}
+    }
+}
+
+struct Router {
+    options: Options,
+    handle: Handle,
+    kernel: Kernel,
+    targets: watch::Sender<probe::Targets>,
+    outcome: watch::Receiver<probe::Outcome>,
+}
+
+impl Router {
+    async fn run(mut self, cancel: &CancellationToken) {
+        let (client, changed, (namespace, name)) = (&self.options.client, Arc::new(Notify::new()), CONFIG_MAP);
+        let all = ReflectorOptions::default();
+        let one =
+            ReflectorOptions { namespace: namespace.to_owned(), field_selector: format!("metadata.name={name}"), ..all.clone() };
+        let nodes = Reflector::<Node>::start(client.clone(), NODES, all, notify_on_change(&changed), cancel.clone());
+        let setting = Reflector::<Value>::start(client.clone(), CONFIG_MAPS, one, notify_on_change(&changed), cancel.clone());
+        // Running pods need it even while no server responds. The loop reports a failure.
+        drop(self.enable_forwarding());
+        tokio::join!(nodes.synced(), wait_for_setting(client, &setting));
+        loop {
+            let parse = |map: Arc<Value>| map["data"][MODE_KEY].as_str().unwrap_or_default().parse::<Mode>();
+            let mode = setting.get(namespace, name).map(parse).transpose();
+            let synced = self.sync(&nodes.list(), mode.clone().ok().flatten()).await;
+            let result = mode
+                .map_err(|error| anyhow!("ConfigMap {namespace}/{name}: {MODE_KEY}: {error}; correct it"))
+                .and(self.enable_forwarding())
+                .and(synced);
+            let failure = result.err().map(|error| format!("{error:#}")).or_else(|| self.outcome.borrow().failure.clone());
+            if publish(&self.options.state.failure, failure.clone()) && failure.is_some() {
+                tracing::warn!(failure, "the pod network is failing");
+            }
+            tokio::select! {
+                () = changed.notified() => {}
+                Ok(()) = self.outcome.changed() => {}
+                Ok(()) = self.options.flushes.changed() => self.kernel.check_guard().await,
+                () = tokio::time::sleep(INTERVAL) => {}
+            }
+        }
+    }
+
+    /// A reload of the host's sysctl files may disable it again.
+    fn enable_forwarding(&self) -> Result<()> {
+        forwarding::allow(forwarding::SETTINGS.as_ref(), &self.options.addresses).context("enable IP forwarding")
+    }
+
+    async fn sync(&mut self, nodes: &[Arc<Node>], setting: Option<Mode>) -> Result<()> {
+        let (state, addresses) = (self.options.state.clone(), self.options.addresses.clone());
+        let of_type = |kind| nodes.iter().flat_map(move |node| node.addresses(kind));
+        publish(&state.node_addresses, Arc::new(of_type("InternalIP").chain(of_type("ExternalIP")).collect()));
+        let own = nodes.iter().find(|node| node.name() == self.options.name).map(|node| (node, node.ranges(&addresses)));
+        let Some((own, ranges)) = own.filter(|(_, ranges)| !ranges.is_empty()) else { return Ok(()) };
+        if !self.options.programs_routes {
+            publish(&state.ranges, ranges);
+            self.announce(own, None).await;
+            if setting == Some(Mode::Wireguard) {
+                bail!("--pod-network wireguard has no effect on a node whose routes Kontiki does not program; see --pod-routes");
+            }
+            return Ok(());
+        }
+
+        // A deleted or invalid ConfigMap must not switch off encryption.
+        let setting = setting.unwrap_or(own.mode());
+        let peers = plan::peers(own, &addresses, setting, nodes.iter().map(|node| &**node));
+        let link_mtu = mtu_of(&self.handle, &addresses).await?;
+        let mtu = |mode: Mode| plan::mtu(link_mtu, &addresses, &peers, mode.max(setting));
+        let pod_mtu = |kernel: &Kernel| mtu(kernel.tunnels_in_use().pop_last().unwrap_or_default());
+        publish(&state.mtu, Some(pod_mtu(&self.kernel)));
+        // A node that joins an encrypted cluster starts no pod until it can encrypt.
+        let may_route = own.announcement().is_some() || setting != Mode::Wireguard;
+        if may_route {
+            publish(&state.ranges, ranges.clone());
+        }
+
+        let sources = ranges.iter().map(|range| range.network().0).collect();
+        let nodes = of_type("InternalIP").collect::<BTreeSet<_>>().into_iter().collect();
+        let updated = self.kernel.update(End { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) }).await;
+        let opened = self.kernel.open(setting).await.map_err(|error| match setting {
+            Mode::Wireguard => anyhow!("cannot encrypt pod traffic: {error:#}; repair that, or {}", mode::USE_VXLAN),
+            _ => error,
+        });
+        let routed = if may_route { self.route(&ranges, &peers, setting).await } else { Ok(()) };
+        publish(&state.mtu, Some(pod_mtu(&self.kernel)));
+        if opened.is_ok() || may_route {
+            let (mode, echo) = (if opened.is_ok() { setting } else { own.mode() }, self.outcome.borrow().echo);
+            let public_key = self.kernel.public_key().or_else(|| own.announcement()?.public_key.clone());
+            self.announce(own, Some(&Announcement { mode, mtu: link_mtu, public_key, echo })).await;
+        }
+        self.select_probes(ranges[0], &peers, pod_mtu(&self.kernel));
+        updated.and(opened).and(routed)?;
+        // A peer that announces anything reports its own failure.
+        match peers.iter().find(|peer| setting == Mode::Wireguard && peer.node.is_ready() && peer.node.announcement().is_none()) {
+            Some(peer) => bail!("traffic to {} is not encrypted; upgrade that node", peer.node.name()),
+            None => Ok(()),
+        }
+    }
+
+    async fn route(&mut self, own: &[PodRange], peers: &[Peer<'_>], setting: Mode) -> Result<()> {
+        let paths =
+            peers.iter().flat_map(|peer| peer.routes.iter().map(|(range, via)| (range.network(), Some((peer.mode, *via)))));
+        let routes: Routes = paths.chain(own.iter().map(|range| (range.network(), None))).collect();
+        let key = |peer: &Peer<'_>| wireguard::parse_key(peer.node.announcement()?.public_key.as_ref()?);
+        let encrypted = peers.iter().filter(|peer| peer.mode == Mode::Wireguard);
+        let encrypted = encrypted.filter_map(|peer| Some((key(peer)?, peer.routes.clone()))).collect();
+        self.kernel.set_routes(&routes).await.and(self.kernel.set_wireguard_peers(encrypted).await)?;
+        for tunnel in Mode::TUNNELS {
+            // In `Auto`, the other end may use VXLAN although this one does not.
+            let uses = |mode: Mode| mode == tunnel || (mode, tunnel) == (Mode::Auto, Mode::Vxlan);
+            if !uses(setting) && !peers.iter().any(|peer| uses(peer.mode)) {
+                self.kernel.close(tunnel).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A failure is retried by the next sync, and the kubelet reports an unreachable API.
+    async fn announce(&self, own: &Node, announcement: Option<&Announcement>) {
+        if own.announcement() != announcement {
+            let text = announcement.map(|announcement| json!(announcement).to_string());
+            let patch = Patch::Merge(json!({ "metadata": { "annotations": { plan::ANNOTATION: text } } }));
+            drop(tokio::time::timeout(INTERVAL, self.options.client.patch::<Value>(NODES, "", own.name(), None, patch)).await);
+        }
+    }
+
+    fn select_probes(&self, own: PodRange, peers: &[Peer<'_>], mtu: u32) {
+        let path = |peer: &Peer<'_>| {
+            let (range, mut nodes) = (peer.routes[0].0.network(), [self.options.name.clone(), peer.node.name().to_owned()]);
+            nodes.sort();
+            probe::Path { destination: range.0, nodes, tunnel: self.kernel.tunnel_to(range), mtu: mtu as usize }
+        };
+        self.targets
+            .send_replace(Some((own.network().0, probe::select(&self.options.name, peers).into_iter().map(path).collect())));
+    }
+}

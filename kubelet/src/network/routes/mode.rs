@@ -1,0 +1,76 @@
+//! The cluster's `--pod-network` setting, which a ConfigMap holds.
+
+use std::{fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::network::{tunnel, wireguard};
+
+/// The ConfigMap's namespace and name.
+pub const CONFIG_MAP: (&str, &str) = ("kube-system", "kontiki-pod-network");
+/// The key of the mode in its data.
+pub const MODE_KEY: &str = "mode";
+/// The remedy for a mode that does not work.
+pub(super) const USE_VXLAN: &str = "set `mode: vxlan` in the ConfigMap kube-system/kontiki-pod-network";
+
+/// How pod traffic travels between two nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// For a cluster without the setting: each end routes directly to a neighbour, and otherwise uses VXLAN.
+    #[default]
+    Auto,
+    /// Unencapsulated. The nodes must share a link.
+    Direct,
+    /// In VXLAN-GPE datagrams.
+    Vxlan,
+    /// Encrypted by the kernel's WireGuard.
+    Wireguard,
+}
+
+impl Mode {
+    /// The modes that encapsulate packets.
+    pub const TUNNELS: [Self; 2] = [Self::Vxlan, Self::Wireguard];
+
+    /// The name of the tunnel's interface.
+    pub fn interface(self) -> Option<&'static str> {
+        match self {
+            Self::Auto | Self::Direct => None,
+            Self::Vxlan => Some(tunnel::NAME),
+            Self::Wireguard => Some(wireguard::NAME),
+        }
+    }
+
+    /// The tunnel's UDP port.
+    pub fn port(self) -> Option<u16> {
+        match self {
+            Self::Auto | Self::Direct => None,
+            Self::Vxlan => Some(tunnel::PORT),
+            Self::Wireguard => Some(wireguard::PORT),
+        }
+    }
+
+    /// The most bytes that encapsulation adds: an IPv6 header, a UDP header and the tunnel's own.
+    pub(super) fn overhead(self) -> u32 {
+        match self {
+            Self::Auto | Self::Direct => 0,
+            Self::Vxlan => 40 + 8 + 8,
+            Self::Wireguard => 40 + 8 + 32,
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+impl FromStr for Mode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mode = [Self::Vxlan, Self::Direct, Self::Wireguard].into_iter().find(|mode| mode.to_string() == text.trim());
+        mode.ok_or_else(|| format!("expected vxlan, direct or wireguard, found {text:?}"))
+    }
+}

@@ -1,0 +1,81 @@
+//! Watches the kernel's nftables events for the removal of Kontiki's rules, as a reload of the host's firewall causes it.
+
+use std::{io, os::fd::AsRawFd, time::Duration};
+
+use nix::{
+    libc,
+    sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket},
+};
+use tokio::{net::UdpSocket, sync::watch};
+
+/// Limits how often the receivers check their tables.
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The length of the netlink and netfilter headers.
+const HEADERS: usize = 20;
+
+/// Changes whenever rules may be missing, so the receiver has to check. It is closed if the events are unavailable.
+#[must_use]
+pub fn watch() -> watch::Receiver<()> {
+    let (sender, receiver) = watch::channel(());
+    let socket = subscribe();
+    tokio::spawn(async move {
+        tokio::select! {
+            Err(error) = async { forward(socket?, &sender).await } => {
+                tracing::warn!(%error, "cannot watch nftables; flushed rules are restored only periodically");
+            }
+            () = sender.closed() => {}
+        }
+    });
+    receiver
+}
+
+fn subscribe() -> io::Result<UdpSocket> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 1 << (libc::NFNLGRP_NFTABLES - 1)))?;
+    // A netlink socket receives datagrams with the same system call.
+    UdpSocket::from_std(socket.into())
+}
+
+async fn forward(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()> {
+    let mut buffer = vec![0; 16 << 10];
+    loop {
+        socket.readable().await?;
+        let mut is_flushed = false;
+        loop {
+            match socket.try_recv(&mut buffer) {
+                Ok(length) => is_flushed |= messages(&buffer[..length]).any(|message| is_flush(message) == Some(true)),
+                // Events were lost.
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => is_flushed = true,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        if is_flushed {
+            sender.send_replace(());
+            tokio::time::sleep(INTERVAL_MIN).await;
+        }
+    }
+}
+
+fn messages(mut datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = (u32::from_ne_bytes(*datagram.first_chunk()?) as usize).max(HEADERS);
+        datagram.split_off(..length.next_multiple_of(4))
+    })
+}
+
+/// Takes the value of the next attribute.
+fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
+    rest.split_off(..length.next_multiple_of(4))?.get(4..length)
+}
+
+/// Whether the event deletes a rule from a fixed chain of Kontiki's, which the deletion of a table does too. The names of generated
+/// chains contain a hyphen.
+fn is_flush(message: &[u8]) -> Option<bool> {
+    let kind = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
+    let mut attributes = message.get(HEADERS..)?;
+    let (table, chain) = (attribute(&mut attributes)?, attribute(&mut attributes)?);
+    Some(kind == libc::NFT_MSG_DELRULE && table.starts_with(b"kontiki") && !chain.contains(&b'-'))
+}

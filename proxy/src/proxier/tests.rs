@@ -1,0 +1,132 @@
+//! Tests of the proxier's conntrack cleanup and of its recovery of lost rules.
+#![allow(clippy::unwrap_used)]
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    index::tests::{index, key, slice},
+    nft::tests::{flush_once, in_a_namespace},
+};
+
+fn proxier(index: Index) -> Proxier {
+    Proxier {
+        failures: Failures::default(),
+        reserved: Reserved::default(),
+        all_node_addresses: watch::channel(Arc::default()).1,
+        index: Arc::new(RwLock::new(index)),
+        news: Arc::default(),
+        services: Reflector::fixed([]),
+        slices: Reflector::fixed([]),
+        node: Reflector::fixed([]),
+        node_name: "a".to_owned(),
+        node_addresses: vec!["192.168.7.1".parse().unwrap()],
+        pod_cidr: "10.244.0.0/16".to_owned(),
+        proxies_services: true,
+        routes_pods: true,
+        dns_address: "10.96.0.10".parse().ok(),
+        loopback_load_balancers: None,
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rules_that_somebody_flushes_come_back() {
+    in_a_namespace(|| async {
+        flush_once("ip kontiki", proxier(Index::default()).keep(Duration::from_hours(1))).await;
+    });
+}
+
+/// A web server's Service, and the only endpoint of it.
+fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
+    let ports = json!([{"name": "talk", "protocol": "UDP", "port": 80}]);
+    let mut service = json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": ports}});
+    for (name, value) in spec {
+        service["spec"][name] = json!(value);
+    }
+    (service, json!({"ports": ports, "endpoints": [{"addresses": [endpoint]}]}))
+}
+
+#[test]
+fn flows_to_an_address_are_whose_it_is_and_nobody_elses_who_names_it() {
+    let (owner, slice_of_owner) = web(&[], "10.244.0.2");
+    let mut other = owner.clone();
+    other["metadata"]["name"] = json!("a");
+    other["spec"]["clusterIP"] = json!("10.96.0.8");
+    other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
+    let proxier = proxier(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
+    let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+    let mut stale = |proxier: &Proxier, name| {
+        table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
+        let stale = std::mem::take(&mut table.stale);
+        stale.into_iter().map(|((_, address, _), to)| (address.unwrap().to_string(), to.len())).collect::<Vec<_>>()
+    };
+    let at = |address: &str| (address.to_owned(), 1);
+    assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
+    assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
+    let moved = slice("a", web(&[], "10.244.0.10").1);
+    proxier.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
+    assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
+    // What was his is led to whoever else names it from now on.
+    proxier.index.write().set_service(&key("web"), None);
+    assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
+}
+
+#[test]
+fn flows_to_an_address_that_two_name_are_of_the_one_that_has_endpoints() {
+    let named = |name: &str, endpoint: &str| {
+        let (mut service, slice) = web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
+        service["metadata"]["name"] = json!(name);
+        service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
+        (service, slice)
+    };
+    let ((idle, _), (busy, first), (_, second)) = (named("a", ""), named("busy", "10.244.0.2"), named("busy", "10.244.0.3"));
+    let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
+    let (mut table, around) = (Table::new(Family::V4), proxier.node_context());
+    let mut change = |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
+    change("a");
+    change("busy");
+    proxier.index.write().set_slice("0", Some(&slice("busy", first)), Some(Arc::new(slice("busy", second))));
+    change("busy");
+    let external = table.stale.into_iter().filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
+    let endpoints: Vec<_> = external.flat_map(|(_, endpoints)| endpoints).map(|(address, _)| address.to_string()).collect();
+    assert_eq!(endpoints, ["10.244.0.3"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flows_are_looked_for_once_the_kernel_has_the_rules() {
+    in_a_namespace(|| async {
+        let (service, first) = web(&[], "10.244.0.2");
+        let (_, second) = web(&[], "10.244.0.3");
+        let proxier = proxier(index(&[service], &[("web", first.clone())]));
+        let mut table = Table::new(Family::V4);
+        let around = proxier.node_context();
+        assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
+        proxier.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
+        // It refuses a change of what it does not have.
+        nft::run(&["flush", "ruleset"], "").await.unwrap();
+        assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
+        assert!(!table.stale.is_empty());
+        assert!(proxier.update(&mut table, &BTreeSet::new(), &around).await);
+        assert!(table.stale.is_empty());
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn clients_stay_with_their_endpoints_when_a_proxy_begins_anew() {
+    in_a_namespace(|| async {
+        let (service, slice) = web(&[("sessionAffinity", "ClientIP")], "10.244.0.2");
+        let proxier = proxier(index(&[service], &[("web", slice)]));
+        let start = async || {
+            let mut table = Table::new(Family::V4);
+            assert!(proxier.update(&mut table, &[key("web")].into(), &proxier.node_context()).await);
+            table.state.fragment(&key("web")).unwrap().sets.keys().next().unwrap().clone()
+        };
+        let set = start().await;
+        nft::apply(&format!("add element ip kontiki {set} {{ 10.244.0.9 timeout 600s }}")).await.unwrap();
+        start().await;
+        let clients = nft::run(&["list", "set", "ip", "kontiki", &set], "").await.unwrap();
+        assert!(clients.contains("10.244.0.9"), "{clients}");
+    });
+}

@@ -1,0 +1,26 @@
+//! The ports that Kontiki itself uses on the cluster's machines. A Service gets no rule for them. Pure.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+/// A protocol, as a Service names it, and a port.
+pub type Port = (&'static str, u16);
+
+/// Ports, and the addresses at which they are reserved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reserved {
+    /// The addresses of all Nodes.
+    pub nodes: Arc<BTreeSet<IpAddr>>,
+    /// The addresses of the API servers, which need not be Nodes.
+    pub servers: BTreeSet<IpAddr>,
+    /// The ports.
+    pub ports: Vec<Port>,
+}
+
+impl Reserved {
+    /// `address` is `None` for a node port.
+    #[must_use]
+    pub fn includes(&self, address: Option<IpAddr>, protocol: &str, port: u16) -> bool {
+        self.ports.contains(&(protocol, port))
+            && address.is_none_or(|address| self.nodes.contains(&address) || self.servers.contains(&address))
+    }
+}
