@@ -14,6 +14,7 @@ usage: tools/test-vm.sh [OPTION...] BINARY [FLAG...]
   --short         run the short form, on a one-node cluster
   --package       test the Debian package, `kontiki install` and `kontiki uninstall` instead of `kontiki up`
   --containerd    test `kontiki install` on containerd with the systemd cgroup driver instead of `kontiki up`
+  --wireguard     test `--pod-network wireguard` with a capture of the nodes' link
   --keep-going    continue after a failed check, unless later checks depend on it
   --debug         open a root shell in the guest when a check fails
   --shell         run no checks: boot and open a root shell in the guest
@@ -125,6 +126,15 @@ containerd() {
   check "uninstall removes the pods" uninstall_removes_the_pods
 }
 
+wireguard() {
+  require "two nodes with a pod each, connected by VXLAN" start_vxlan_cluster
+  check "a capture of their link shows the pods' payload" payload_is_visible
+  require "switch to WireGuard" switch_to_wireguard
+  check "a capture of their link shows no payload" payload_is_encrypted
+  check "the same after a node has rebooted, with a new key" key_is_replaced
+  check "status names a blocked port" blocked_port_is_reported
+}
+
 arguments=("$@")
 debian=12 scenario=full keep_going='' debug=''
 while [[ ${1:-} == -* ]]; do
@@ -133,6 +143,7 @@ while [[ ${1:-} == -* ]]; do
     --short) scenario=short ;;
     --package) scenario=package ;;
     --containerd) scenario=containerd ;;
+    --wireguard) scenario=wireguard ;;
     --shell) scenario=shell ;;
     --keep-going) keep_going=1 ;;
     --debug) debug=1 ;;
@@ -173,6 +184,7 @@ source "$tools/vm/machine.sh"
 source "$tools/vm/checks.sh"
 source "$tools/vm/package-checks.sh"
 source "$tools/vm/containerd-checks.sh"
+source "$tools/vm/wireguard-checks.sh"
 
 section "Debian $debian"
 [ "$scenario" != package ] || require "build the package" build_package
@@ -185,6 +197,7 @@ case $scenario in
   full) full ;;
   package) package ;;
   containerd) containerd ;;
+  wireguard) wireguard ;;
   shell) open_shell ;;
 esac
 finish

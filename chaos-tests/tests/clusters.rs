@@ -7,6 +7,7 @@ mod explicit;
 mod grpc;
 mod local_cluster;
 mod machines;
+mod network;
 mod safety;
 mod upgrade;
 
@@ -26,6 +27,7 @@ fn main() -> ExitCode {
         ("grpc", grpc::cases()),
         ("local_cluster", local_cluster::cases()),
         ("machines", machines::cases()),
+        ("network", network::cases()),
         ("safety", safety::cases()),
         ("upgrade", upgrade::cases()),
     ])

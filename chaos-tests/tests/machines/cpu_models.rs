@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{host::Host, machine::Machine};
+use kontiki_chaos_tests::{host::Host, machine::Machine, suites::Case};
 use nix::sys::signal::Signal;
 
 use crate::wait;
@@ -12,15 +12,15 @@ const QEMU: &str = "/usr/bin/qemu-x86_64";
 /// The baseline instruction set; SSE 4.2 without PCLMULQDQ, as in Proxmox's default; and both.
 const MODELS: [&str; 3] = ["qemu64,-pni,-cx16,-lahf-lm", "Nehalem,+aes", "Westmere"];
 
-/// An unoptimized binary is too slow under emulation.
-pub fn skip_reason() -> Option<&'static str> {
-    let is_release_test = std::env::var_os("KONTIKI_TEST_FULL_SIZE").is_some();
-    let can_run = cfg!(target_arch = "x86_64") && is_release_test && Path::new(QEMU).exists();
-    (!can_run).then_some("needs the tuned binary and qemu-user, which `make test-release` provides on x86-64")
+/// Only `make test-release` has this test, because an unoptimized binary is too slow under emulation.
+pub fn case() -> Option<Case> {
+    std::env::var_os("KONTIKI_TEST_FULL_SIZE")?;
+    let can_run = cfg!(target_arch = "x86_64") && Path::new(QEMU).exists();
+    Some(Case::new("a_server_runs_on_baseline_x86_64_cpus", restarts).skip_if((!can_run).then_some("needs qemu-user on x86-64")))
 }
 
 /// Each model selects another CRC32C implementation, and reads the data that the previous models wrote.
-pub fn restarts(host: &Host) -> Result<()> {
+fn restarts(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "server", 1)?;
     let binary = std::mem::replace(&mut machine.binary, "/run/emulated".into());
     let kubectl = machine.kubectl()?;

@@ -47,8 +47,7 @@ const TESTS: &[(&str, Test)] = &[
 pub fn cases() -> Vec<Case> {
     let s3 = Case::new("backups_go_to_s3_on_schedule_and_come_back", backups::s3)
         .skip_if(seaweedfs().is_none().then_some("needs SeaweedFS, which `make end-to-end` fetches on x86-64"));
-    let cpus = Case::new("a_server_runs_on_baseline_x86_64_cpus", cpu_models::restarts).skip_if(cpu_models::skip_reason());
-    TESTS.iter().map(|&(name, test)| Case::new(name, test)).chain([s3, cpus]).collect()
+    TESTS.iter().map(|&(name, test)| Case::new(name, test)).chain([s3]).chain(cpu_models::case()).collect()
 }
 
 /// Creates a cluster, and returns the arguments that its first server prints for a further server and for an agent.

@@ -32,7 +32,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Runs `kontiki` with space-separated arguments.
-fn run(host: &Host, line: &str) -> Result<String> {
+pub fn run(host: &Host, line: &str) -> Result<String> {
     host.kontiki(&line.split(' ').collect::<Vec<_>>()).with_context(|| format!("kontiki {line}"))
 }
 
@@ -41,7 +41,7 @@ fn refused(host: &Host, line: &str) -> Result<String> {
     Ok(format!("{:#}", run(host, line).err().with_context(|| format!("kontiki {line} succeeded"))?))
 }
 
-fn contains(text: &str, expected: &str) -> Result<()> {
+pub fn contains(text: &str, expected: &str) -> Result<()> {
     ensure!(text.contains(expected), "{expected:?} is not in:\n{text}");
     Ok(())
 }
@@ -62,7 +62,7 @@ pub fn connect(host: &Host, server: &Machine<'_>) -> Result<()> {
     host.write("kubeconfig", std::fs::read(server.kubeconfig())?).map(drop)
 }
 
-fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
+pub fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
     (fields["apiVersion"], fields["kind"], fields["metadata"]["name"]) = (api_version.into(), kind.into(), name.into());
     fields
 }
@@ -73,7 +73,7 @@ fn manifest(host: &Host, objects: &[Value]) -> Result<String> {
     host.write(&name, json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string()).map(|_| name)
 }
 
-fn apply(host: &Host, objects: &[Value]) -> Result<()> {
+pub fn apply(host: &Host, objects: &[Value]) -> Result<()> {
     run(host, &format!("apply -f {}", manifest(host, objects)?)).map(drop)
 }
 
@@ -83,7 +83,7 @@ fn claim(name: &str) -> Value {
 }
 
 /// A workload whose pods sleep.
-fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
+pub fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
     let (labels, container) = (json!({ "app": name }), json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"] }));
     let pod = json!({ "terminationGracePeriodSeconds": 1, "nodeSelector": node_selector, "containers": [container] });
     let template = json!({ "metadata": { "labels": labels }, "spec": pod });

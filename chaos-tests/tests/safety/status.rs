@@ -79,7 +79,7 @@ const ROWS: &[Row] = &[
             cluster.agent.shell("mount --bind /bin/false $(command -v nft)")?;
             apply(cluster.host, &[object("v1", "Service", "web", json!({ "spec": { "ports": [{ "port": 80 }] } }))])
         },
-        expected: (&["ServiceProxyFailing"], "agent: the proxy cannot apply the Service rules"),
+        expected: (&["NodeDown"], "node agent is not Ready (the proxy cannot install its base rules"),
         repair: |cluster, commands| drain_and_fix(cluster, commands, "umount -l $(command -v nft)"),
     },
     Row {
