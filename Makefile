@@ -3,6 +3,8 @@ SHELL := /bin/bash
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 QUICK := $(TARGET)/quick/kontiki
 RELEASE := $(TARGET)/release/kontiki
+ARM64 := $(TARGET)/arm64/kontiki
+DIST := $(TARGET:$(CURDIR)/%=%)/dist
 ENV := tools/env.sh
 STAGES := $(ENV) python3 -B tools/test --release-binary $(RELEASE)
 # Profile-guided optimization: see tools/profile.sh.
@@ -14,13 +16,13 @@ CARGO_TEST := $(ENV) cargo test --locked --workspace --quiet
 SUDO = sudo $(addprefix --preserve-env=,$(filter KONTIKI_%,$(.VARIABLES))) KUBECONFIG="$${KUBECONFIG:-$$HOME/.kube/config}"
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 
-.PHONY: setup setup-dist setup-check setup-test setup-vm
+.PHONY: setup setup-dist setup-check setup-test setup-vm setup-arm64 setup-arm64-vm
 setup: ; @tools/setup.sh build
-setup-dist setup-check setup-test setup-vm: ; @tools/setup.sh $(@:setup-%=%)
+setup-dist setup-check setup-test setup-vm setup-arm64 setup-arm64-vm: ; @tools/setup.sh $(@:setup-%=%)
 
 # Building and running
 
-.PHONY: quick up down build dist
+.PHONY: quick up down build build-arm64 dist dist-native dist-arm64
 # With an example among the targets, Cargo resolves features as for the tests, which therefore reuse this build.
 quick: setup
 	@$(ENV) sh -ec 'cargo build --locked --workspace --bin kontiki --example deployment; \
@@ -35,9 +37,17 @@ down:
 build: setup
 	@$(BUILD_TUNED) -p kontiki
 
-# A tarball, a Debian package and an RPM package of the tuned binary, with checksums.
-dist: setup-dist build
-	tools/dist.sh $(RELEASE) $(TARGET:$(CURDIR)/%=%)/dist
+build-arm64: setup-arm64
+	tools/arm64-build.sh $(dir $(ARM64))
+
+# A tarball, a Debian package and an RPM package, with checksums. An x86-64 machine builds them for arm64 too.
+dist: dist-native $(if $(filter x86_64,$(shell uname -m)),dist-arm64)
+
+dist-native: setup-dist build
+	tools/dist.sh $(RELEASE) $(DIST)
+
+dist-arm64: setup-dist build-arm64
+	tools/dist.sh $(ARM64) $(DIST)
 
 # Tests. tools/test/stages.py defines these targets. FILTER= selects tests by a regular expression.
 
@@ -52,7 +62,7 @@ test-release: setup-vm build
 $(CHECKS) $(CLUSTER_TESTS) $(RELEASE_TESTS) test-release:
 	@$(STAGES) $@
 
-.PHONY: simulate chaos test-vm test-vm-short test-vm-package test-vm-containerd test-install
+.PHONY: simulate chaos test-vm test-vm-short test-vm-package test-vm-containerd test-vm-wireguard test-arm64 test-install
 # `make simulate SEEDS=5000` runs more seeds than `make test`; `make simulate SEED=17` replays one.
 simulate: setup
 	@$(CARGO_TEST) --features kontiki-store/simulation --test simulation -- $(if $(SEED),--seed $(SEED) --trace,--seeds $(or $(SEEDS),1000))
@@ -68,9 +78,14 @@ test-vm: setup-vm build
 	$(TEST_VM) $(RELEASE)
 	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --package $(RELEASE))
 	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --containerd $(RELEASE))
+	$(if $(findstring --shell,$(ARGS)),,$(TEST_VM) --wireguard $(RELEASE))
 
-test-vm-short test-vm-package test-vm-containerd: setup-vm build
+test-vm-short test-vm-package test-vm-containerd test-vm-wireguard: setup-vm build
 	$(TEST_VM) --$(@:test-vm-%=%) $(RELEASE)
+
+# The arm64 package on an emulated machine.
+test-arm64: setup-dist setup-arm64-vm build-arm64
+	tools/test-arm64.sh $(ARM64)
 
 # Builds the last commit from scratch with `cargo install --git` and runs a cluster with it. ARGS= passes options to Cargo.
 test-install: setup-test

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs a kontiki binary for this machine into a tarball, a Debian package and an RPM package, with checksums.
+# Packs a kontiki binary for x86-64 or arm64 into a tarball, a Debian package and an RPM package, with the checksums of both architectures.
 #
 #   tools/dist.sh BINARY DIRECTORY
 #
@@ -11,14 +11,16 @@ shopt -s inherit_errexit
 umask 022
 root=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
 [[ $# = 2 && -f $1 && -x $1 ]] || { echo "usage: tools/dist.sh BINARY DIRECTORY" >&2 && exit 2; }
-for program in strip readelf dpkg-deb dpkg-shlibdeps rpmbuild; do
-  command -v "$program" >/dev/null || { echo "packing needs $program (Debian and Ubuntu: apt-get install dpkg-dev rpm)" >&2 && exit 1; }
+for program in strip readelf dpkg-deb rpmbuild; do
+  command -v "$program" >/dev/null || { echo "packing needs $program (Debian and Ubuntu: apt-get install binutils rpm)" >&2 && exit 1; }
 done
 binary=$(realpath "$1")
 mkdir -p "$2"
 output=$(realpath "$2")
-version=$("$binary" --version | cut -d' ' -f2)
-architecture=$(dpkg --print-architecture)
+architecture=amd64 machine=x86_64 strip=strip run=()
+[[ $(readelf --file-header "$binary") != *AArch64* ]] || architecture=arm64 machine=aarch64
+[ $machine = "$(uname -m)" ] || strip=$machine-linux-gnu-strip run=("qemu-$machine" -L "/usr/$machine-linux-gnu")
+version=$("${run[@]}" "$binary" --version | cut -d' ' -f2)
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -40,7 +42,7 @@ fill_prefix() {
 # completion SHELL FILE
 completion() {
   mkdir -p "$(dirname "$2")"
-  "$work/kontiki" completion "$1" >"$2"
+  "${run[@]}" "$work/kontiki" completion "$1" >"$2"
 }
 
 pack_tarball() {
@@ -53,22 +55,14 @@ pack_tarball() {
     gzip --no-name >"$output/$1.tar.gz"
 }
 
-# The packages of the shared libraries, with the versions that the binary needs.
-library_dependencies() {
-  mkdir "$work/debian"
-  touch "$work/debian/control"
-  (cd "$work" && dpkg-shlibdeps --warnings=0 -O "$1") | sed -n 's/^shlibs:Depends=//p'
-}
-
 pack_deb() {
-  local tree=$work/deb libraries
+  local tree=$work/deb
   fill_prefix "$tree/usr" /usr
   completion bash "$tree/usr/share/bash-completion/completions/kontiki"
   completion zsh "$tree/usr/share/zsh/vendor-completions/_kontiki"
   completion fish "$tree/usr/share/fish/vendor_completions.d/kontiki.fish"
   install -D -m 755 -t "$tree/DEBIAN" "$root"/tools/deb/{postinst,prerm,postrm}
   (cd "$tree" && find usr -type f | LC_ALL=C sort | xargs md5sum) >"$tree/DEBIAN/md5sums"
-  libraries=$(library_dependencies "$tree/usr/bin/kontiki")
   # A tilde sorts a pre-release before its release.
   cat >"$tree/DEBIAN/control" <<CONTROL
 Package: kontiki
@@ -76,7 +70,7 @@ Version: ${version/-/\~}
 Architecture: $architecture
 Maintainer: ${KONTIKI_MAINTAINER:-Kontiki project <kontiki@example.invalid>}
 Installed-Size: $(du -sk --apparent-size "$tree/usr" | cut -f1)
-Depends: $libraries, iproute2, nftables
+Depends: libc6 (>= $glibc), libgcc-s1, iproute2, nftables
 Recommends: ca-certificates, kmod
 Suggests: nfs-common
 Section: admin
@@ -99,7 +93,7 @@ pack_rpm() {
   completion zsh "$tree/usr/share/zsh/site-functions/_kontiki"
   completion fish "$tree/usr/share/fish/vendor_completions.d/kontiki.fish"
   cp "$root"/tools/deb/{postinst,prerm,postrm} "$tree/"
-  rpmbuild -bb --quiet --dbpath "$work/rpmdb" --define "_topdir $work/rpmbuild" --define "_tmppath $work" \
+  rpmbuild -bb --quiet --target $machine --dbpath "$work/rpmdb" --define "_topdir $work/rpmbuild" --define "_tmppath $work" \
     --define "kontiki_version ${version/-/\~}" --define "kontiki_files $tree" \
     --define "_binary_payload ${payloads[${DPKG_DEB_COMPRESSOR_TYPE:-xz}]}" --define '_buildhost localhost' \
     --define 'use_source_date_epoch_as_buildtime 1' --define 'clamp_mtime_to_source_date_epoch 1' \
@@ -107,28 +101,28 @@ pack_rpm() {
   mv "$work"/rpmbuild/RPMS/*/*.rpm "$output/$1"
 }
 
-# Searches the whole file, because the embedded shim has version requirements of its own. Packed relocations need 2.36.
+# Sets $glibc. Searches the whole file, because the embedded shim has version requirements of its own. Packed relocations need 2.36.
 check_glibc() {
-  local allowed=${KONTIKI_GLIBC_MAX:-2.34} needed
-  needed=$(LC_ALL=C grep -aoE 'GLIBC_(2\.[0-9]+|ABI_DT_RELR)' "$work/kontiki" | sed 's/GLIBC_//; s/ABI_DT_RELR/2.36/' | sort -V | tail -n 1)
-  if ! printf '%s\n' "$needed" "$allowed" | sort -V --check=quiet; then
-    echo "$binary or its embedded shim needs glibc $needed, and the packages must run on $allowed" >&2
-    readelf --dyn-syms --wide "$work/kontiki" | grep -o "[^ ]*@GLIBC_$needed" >&2 || true
-    echo "build on Debian 12, define the symbols in cli/src/glibc.rs, or set KONTIKI_GLIBC_MAX=$needed" >&2
+  local allowed=${KONTIKI_GLIBC_MAX:-2.34}
+  glibc=$(LC_ALL=C grep -aoE 'GLIBC_(2\.[0-9]+|ABI_DT_RELR)' "$work/kontiki" | sed 's/GLIBC_//; s/ABI_DT_RELR/2.36/' | sort -V | tail -n 1)
+  if ! printf '%s\n' "$glibc" "$allowed" | sort -V --check=quiet; then
+    echo "$binary or its embedded shim needs glibc $glibc, and the packages must run on $allowed" >&2
+    readelf --dyn-syms --wide "$work/kontiki" | grep -o "[^ ]*@GLIBC_$glibc" >&2 || true
+    echo "build on Debian 12, define the symbols in cli/src/glibc.rs, or set KONTIKI_GLIBC_MAX=$glibc" >&2
     exit 1
   fi
 }
 
-strip -o "$work/kontiki" "$binary"
+$strip -o "$work/kontiki" "$binary"
 chmod 755 "$work/kontiki"
-if [[ $(readelf --dynamic "$work/kontiki") == *libstdc++* ]]; then
-  echo "$1 links the C++ runtime dynamically; see cli/build.rs" >&2
+if readelf --dynamic "$work/kontiki" | grep NEEDED | grep -vE '\[(lib(c|m|gcc_s)\.so|ld-linux)' >&2; then
+  echo "$1 needs other libraries than glibc and libgcc; see cli/build.rs" >&2
   exit 1
 fi
 check_glibc
-tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb rpm=kontiki-$version-1.$(uname -m).rpm
+tarball=kontiki-$version-linux-$architecture deb=kontiki_${version}_$architecture.deb rpm=kontiki-$version-1.$machine.rpm
 pack_tarball "$tarball"
 pack_deb "$deb"
 pack_rpm "$rpm"
-(cd "$output" && sha256sum "$tarball.tar.gz" "$deb" "$rpm" >SHA256SUMS)
+(cd "$output" && sha256sum kontiki[-_]"$version"[-_]* >SHA256SUMS)
 printf '%s\n' "$2/$tarball.tar.gz" "$2/$deb" "$2/$rpm" "$2/SHA256SUMS"

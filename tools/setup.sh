@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a task needs. On Debian and Ubuntu it uses apt, with sudo if necessary; elsewhere it lists them.
-# usage: tools/setup.sh build|dist|check|test|vm
+# usage: tools/setup.sh build|dist|check|test|vm|arm64|arm64-vm
 set -euo pipefail
 task=${1:-build}
 PATH=$PATH:/usr/sbin:/sbin
@@ -35,8 +35,18 @@ if [[ $task =~ ^(test|vm)$ ]]; then
   need "${CHROMIUM:-chromium}" chromium
 fi
 if [[ $task =~ ^(dist|vm)$ ]]; then
-  need dpkg-shlibdeps dpkg-dev
+  need dpkg-deb dpkg
   need rpmbuild rpm
+fi
+if [[ $task = arm64* ]]; then
+  need aarch64-linux-gnu-g++ g++-aarch64-linux-gnu
+  need qemu-aarch64 qemu-user
+fi
+if [ "$task" = arm64-vm ]; then
+  need qemu-system-aarch64 qemu-system-arm
+  need depmod kmod
+  for program in mmdebstrap cpio; do need $program $program; done
+  [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || packages+=(debian-archive-keyring)
 fi
 # The tests under QEMU run only as root on x86-64.
 if [ "$task" = vm ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then
@@ -66,9 +76,9 @@ fi
 target=${CARGO_TARGET_DIR:-${KONTIKI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/kontiki}/target}
 mkdir -p "$target"
 needed=20
-[[ ! $task =~ ^(build|dist)$ ]] || needed=8
+[[ ! $task =~ ^(build|dist|arm64.*)$ ]] || needed=8
 free=$(df -Pk "$target" | awk 'NR == 2 {print int($4 / 1048576)}')
 if [ "$free" -lt "$needed" ] && [ ! -d "$target/debug" ]; then
   echo "kontiki needs about $needed GB in $target, and $free GB are free; CARGO_TARGET_DIR selects another directory" >&2
 fi
-[[ $task =~ ^(build|dist)$ ]] || "$(dirname "$0")/check-tools.sh"
+[[ $task =~ ^(build|dist|arm64.*)$ ]] || "$(dirname "$0")/check-tools.sh"
