@@ -23,6 +23,9 @@ use crate::{
 
 /// The test's own address, which is also the machines' default gateway.
 pub const GATEWAY: &str = "192.0.2.254";
+/// A machine's default KubeletConfiguration. Its disk is the host's, which may be more than 85% full.
+pub const NO_DISK_EVICTION: &str =
+    "imageGCHighThresholdPercent: 100\nevictionHard: {nodefs.available: 0%, imagefs.available: 0%}\n";
 const BRIDGE: &str = "lan";
 
 /// The machine's init. It mounts the disk (`$1`) over the directories that Kontiki writes to, then only reaps orphans.
@@ -101,6 +104,7 @@ impl<'a> Machine<'a> {
     pub fn boot(&mut self) -> Result<()> {
         let (disk, booted) = (self.disk(), self.disk().join("booted"));
         fs::create_dir_all(&disk)?;
+        fs::write(disk.join("kubelet.yaml"), NO_DISK_EVICTION)?;
         drop(fs::remove_file(&booted));
         let mut command = Command::new("unshare");
         command.args(["--net", "--pid", "--uts", "--mount-proc", "--kill-child", "bash", "-ec", INIT, "init"]).arg(&disk);
@@ -148,6 +152,7 @@ impl<'a> Machine<'a> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &init.to_string(), "--net", "--pid", "--uts", "--mount"]).arg(program).stdin(Stdio::null());
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("HOME", "/run");
+        command.env("KONTIKI_KUBELET_CONFIG", self.disk().join("kubelet.yaml"));
         command.env("KONTIKI_CGROUP_ROOT", self.cgroup()).envs(self.environment.iter().cloned());
         Ok(command)
     }

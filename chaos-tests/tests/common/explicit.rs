@@ -7,7 +7,7 @@ use kontiki_chaos_tests::{
     cluster::eventually,
     host::{DEADLINE, Host},
     kubectl::{Kubectl, program},
-    machine::Machine,
+    machine::{Machine, NO_DISK_EVICTION},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,
@@ -53,7 +53,7 @@ impl<'a> Explicit<'a> {
         host.write("service-account.key", KeyPair::generate()?.serialize_pem())?;
         host.write("encryption.yaml", ENCRYPTION)?;
         let header = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
-        host.write("kubelet.yaml", format!("{header}{kubelet_configuration}"))?;
+        host.write("kubelet.yaml", format!("{header}{NO_DISK_EVICTION}{kubelet_configuration}"))?;
         Ok(Self { host, servers, agent })
     }
 

@@ -12,7 +12,7 @@ use kontiki_chaos_tests::{
     cluster::text,
     host::Host,
     kubectl::Kubectl,
-    machine::{GATEWAY, Machine},
+    machine::{GATEWAY, Machine, NO_DISK_EVICTION},
     process::Running,
 };
 use nix::sys::signal::Signal;
@@ -71,6 +71,13 @@ fn create_pod(kubectl: &Kubectl, name: &str, label: &str, value: &str) -> Result
     wait("the pod is created", || kubectl.run_with(&["apply", "--validate=false", "-f", "-"], &pod.to_string())).map(drop)
 }
 
+/// The report while the pod of [`create_pod`], which can never run, is the only problem.
+fn status_with_failing_pod(server: &Machine<'_>) -> Result<String> {
+    let report = format!("{:#}", server.kontiki("status").err().context("the pod is not reported")?);
+    ensure!(report.matches("  * ").count() == 1 && report.contains("  * pod default/"), "{report}");
+    Ok(report)
+}
+
 fn wait_until_bound(kubectl: &Kubectl, pod: &str, node: &str) -> Result<()> {
     wait_for(node, || kubectl.run(&["get", "pod", pod, "-o", "jsonpath={.spec.nodeName}"])).map(drop)
 }
@@ -103,7 +110,7 @@ pub fn command(host: &Host) -> Result<()> {
     server.stop(Signal::SIGKILL)?;
     server.start(&format!("server --cluster-init {flags}"))?;
     wait_for("cluster_autoscaler_unschedulable_pods_count 1", || kubectl.run(&["get", "--raw", "/metrics"]))?;
-    wait_for("node group workers: 0 Ready, 1 starting (min 0, max 2)", || server.kontiki("status"))?;
+    wait_for("node group workers: 0 Ready, 1 starting (min 0, max 2)", || status_with_failing_pod(&server))?;
     let setting = |name: &str| settings.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).context("not set");
     let (name, token) = (setting("KONTIKI_NODE_NAME")?, setting("KONTIKI_TOKEN")?);
     let join = format!("agent --join {} --token {token}", server.url());
@@ -186,11 +193,14 @@ pub fn grpc(host: &Host) -> Result<()> {
     let provider = start_provider("current", &["joins"])?;
     create_pod(&kubectl, "first", "pool", "current")?;
     wait_for("increase: joins", calls)?;
-    let (kubelet, token) = (host.write("kubelet.yaml", "providerID: test://joins")?, server.kontiki("token create --one-time")?);
+    let (kubelet, token) = (
+        host.write("kubelet.yaml", format!("{NO_DISK_EVICTION}providerID: test://joins"))?,
+        server.kontiki("token create --one-time")?,
+    );
     let flags = format!("--kubelet-config {} --node-labels pool=current", kubelet.display());
     agent.start(&format!("agent --join {} --token {token} {flags}", server.url()))?;
     wait_until_bound(&kubectl, "first", "vm")?;
-    wait_for("node group current: 1 Ready (min 0, max 1)", || server.kontiki("status"))?;
+    wait_for("node group current: 1 Ready (min 0, max 1)", || status_with_failing_pod(&server))?;
     ensure!(server.kontiki("token list")?.contains("(used)"));
     kubectl.run(&["delete", "pod", "first"])?;
     wait_until_no_node(&kubectl)?;
@@ -215,5 +225,5 @@ pub fn grpc(host: &Host) -> Result<()> {
     ensure!(found.lines().eq(expected), "{found}");
     wait_for_event(&kubectl, "NodeGroupIncreaseSize: ResourceExhausted: quota exceeded")?;
     wait_for_event(&kubectl, "did not join within 1.5s")?;
-    wait_for("node group older: 0 Ready (min", || server.kontiki("status")).map(drop)
+    wait_for("node group older: 0 Ready (min", || status_with_failing_pod(&server)).map(drop)
 }

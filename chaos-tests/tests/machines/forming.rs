@@ -37,7 +37,7 @@ pub fn five_machines(host: &Host) -> Result<()> {
     // As ufw leaves a host on which the documented ports are open.
     machines[3].shell(
         "iptables -P INPUT DROP; iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -p tcp --dport 10250 -j ACCEPT
-        iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
+        iptables -A INPUT -p udp --dport 4790 -j ACCEPT; iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
     )?;
     let [first, second, third, early_agent, late_agent] = &mut machines[..] else { unreachable!() };
     let (join_server, join_agent) = init(first, "")?;
