@@ -45,9 +45,10 @@ const TOPOLOGIES: &[Topology] = &[
     },
     Topology {
         name: "small_mtu_without_icmp",
-        router: "ip link set lan mtu 1400",
+        router: "ip link set lan mtu 1400; ip address add 198.51.100.254/24 dev lan",
         server: "ip link set eth0 mtu 1400",
-        agent: "ip link set eth0 mtu 1300",
+        agent: "ip link set eth0 mtu 1400; ip address flush eth0
+                ip address add 198.51.100.2/24 dev eth0; ip route add default via 198.51.100.254",
         dropped: Some("ip protocol icmp"),
     },
 ];
