@@ -4,8 +4,10 @@
 //! namespace. The host's configuration does not change.
 
 use std::{
+    fmt,
     fs::{self, File},
     path::PathBuf,
+    str::FromStr,
     time::{Duration, Instant},
 };
 
@@ -18,7 +20,14 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{cgroup::Cgroup, grace_period, link::INTERFACE, name_conflict, paths::Paths, provision};
+use super::{
+    cgroup::Cgroup,
+    grace_period,
+    link::{self, INTERFACE},
+    name_conflict,
+    paths::Paths,
+    provision,
+};
 use crate::{files::remove_if_exists, spec::Node};
 
 /// How long a node may take to end by itself before its power is cut, beside the time that its pods have.
@@ -26,6 +35,49 @@ const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 /// Table of the rules that isolate a node.
 const TABLE: &str = "kontiki-isolated";
+
+/// A share from 0% to 100%, in basis points (0.01%).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Percent(u16);
+
+impl Percent {
+    const WHOLE: u16 = 10_000;
+
+    /// Whether `part` of `total` is at most this share.
+    #[must_use]
+    pub fn covers(self, part: usize, total: usize) -> bool {
+        part * usize::from(Self::WHOLE) <= total * usize::from(self.0)
+    }
+}
+
+impl FromStr for Percent {
+    type Err = String;
+
+    /// The percent sign is required, because `0.05` is ambiguous.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+        let number = number.filter(|number| *number == 0.0 || (0.01..=100.0).contains(number));
+        number
+            .map(|number| Self((number * 100.0).round() as u16))
+            .ok_or_else(|| format!("{text:?} is not 0% or a percentage from 0.01% to 100%"))
+    }
+}
+
+impl fmt::Display for Percent {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}%", f64::from(self.0) / 100.0)
+    }
+}
+
+/// The packets that a one-way partition drops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// Packets to the node
+    Inbound,
+    /// Packets from the node
+    Outbound,
+}
 
 /// What can be done to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +88,10 @@ pub enum Action {
     Start,
     /// A power cut; it is switched on again at once.
     Kill,
+    /// A power cut that sends no FIN, RST or ARP reply. The node stays down until [`Self::Start`].
+    PowerCut,
+    /// The agent exits on SIGTERM and is restarted; containers keep running.
+    RestartAgent,
     /// The processes of Kontiki die as in a crash, and are started again at once; containers go on.
     Crash,
     /// Every process stands still, containers included.
@@ -44,7 +100,11 @@ pub enum Action {
     Resume,
     /// No packet comes in or goes out.
     Isolate,
-    /// The end of that.
+    /// All packets of one direction are dropped.
+    OneWay(Direction),
+    /// A random share of the packets to the node is dropped.
+    Loss(Percent),
+    /// Ends the node's network fault. A node has at most one: each replaces the previous one.
     Rejoin,
 }
 
@@ -58,10 +118,16 @@ pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
         Action::Stop => stop(&paths, &node),
         Action::Start => start(&paths, &node),
         Action::Kill => send(init(&paths, &node)?, Signal::SIGKILL),
-        Action::Crash => crash(&paths, &node),
+        Action::PowerCut => cut_power(&paths, &node),
+        Action::RestartAgent => send_to(&paths, &node, &["agent"], Signal::SIGTERM),
+        Action::Crash => send_to(&paths, &node, node.role.processes(), Signal::SIGKILL),
         Action::Pause => send_all(&paths, &node, Signal::SIGSTOP),
         Action::Resume => send_all(&paths, &node, Signal::SIGCONT),
-        Action::Isolate => in_network(&paths, &node, rules()),
+        Action::Isolate => in_network(&paths, &node, rules("drop", "drop")),
+        Action::OneWay(Direction::Inbound) => in_network(&paths, &node, rules("drop", "accept")),
+        Action::OneWay(Direction::Outbound) => in_network(&paths, &node, rules("accept", "drop")),
+        // Inbound only: the kernel reports an outbound drop to the sender, which real loss does not.
+        Action::Loss(share) => in_network(&paths, &node, rules(&random_drop(share), "accept")),
         Action::Rejoin => in_network(&paths, &node, without_rules()),
     }
 }
@@ -108,6 +174,23 @@ pub(super) fn stop(paths: &Paths, node: &Node) -> Result<()> {
     Ok(())
 }
 
+fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
+    let init = init(paths, node)?;
+    let file = paths.stopped(&node.name);
+    File::create(&file).with_context(|| format!("create {}", file.display()))?;
+    // The link goes first, because the kernel closes the connections of a killed process.
+    if let Err(error) = link::detach(&paths.link(), &node.name) {
+        return start(paths, node).and(Err(error));
+    }
+    send(init, Signal::SIGKILL)?;
+    Cgroup::node(paths, &node.name).destroy()
+}
+
+/// The network namespace of a running node.
+pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
+    Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
+}
+
 fn init(paths: &Paths, node: &Node) -> Result<i32> {
     running(paths, node).with_context(|| format!("{} is not running", node.name))
 }
@@ -120,16 +203,17 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
     }
 }
 
-fn crash(paths: &Paths, node: &Node) -> Result<()> {
+/// Signals the node's Kontiki processes that run one of `subcommands`.
+fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
     let is_ours = |pid: &i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split('\0').nth(1).is_some_and(|word| node.role.processes().contains(&word))
+        line.split('\0').nth(1).is_some_and(|word| subcommands.contains(&word))
     };
     let processes: Vec<i32> = Cgroup::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect();
     if processes.is_empty() {
         bail!("no Kontiki process is running on {}", node.name);
     }
-    processes.into_iter().try_for_each(|pid| send(pid, Signal::SIGKILL))
+    processes.into_iter().try_for_each(|pid| send(pid, signal))
 }
 
 fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
@@ -145,16 +229,26 @@ fn without_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-fn rules() -> String {
-    let chain = |name: &str, hook: &str, priority: i32, interface: &str| {
-        format!("chain {name} {{ type filter hook {hook} priority {priority}; {interface} \"{INTERFACE}\" drop; }}\n")
+/// Uses `numgen`, because many kernels lack netem. nft rejects a bound that equals the modulus.
+fn random_drop(share: Percent) -> String {
+    match share.0 {
+        Percent::WHOLE => "drop".to_owned(),
+        bound => format!("numgen random mod {} < {bound} drop", Percent::WHOLE),
+    }
+}
+
+/// The table with one statement for each direction of the node's link.
+fn rules(inbound: &str, outbound: &str) -> String {
+    let chain = |name: &str, hook: &str, priority: i32, interface: &str, statement: &str| {
+        format!("chain {name} {{ type filter hook {hook} priority {priority}; {interface} \"{INTERFACE}\" {statement}; }}\n")
     };
-    let (inbound, outbound) = (chain("inbound", "prerouting", -400, "iifname"), chain("outbound", "postrouting", 400, "oifname"));
+    let inbound = chain("inbound", "prerouting", -400, "iifname", inbound);
+    let outbound = chain("outbound", "postrouting", 400, "oifname", outbound);
     format!("{}table inet {TABLE} {{\n{inbound}{outbound}}}\n", without_rules())
 }
 
 fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
-    let namespace = PathBuf::from(format!("/proc/{}/ns/net", init(paths, node)?));
+    let namespace = network_namespace(paths, node)?;
     on_thread(move || {
         let namespace = File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
         setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the node's network namespace")?;
@@ -167,8 +261,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn loss_accepts_only_percentages() {
+        assert_eq!(random_drop("0.29%".parse().unwrap()), "numgen random mod 10000 < 29 drop");
+        assert_eq!(random_drop("100%".parse().unwrap()), "drop");
+        for invalid in ["", "0.05", "-1%", "101%", "NaN%", "0.001%"] {
+            assert!(invalid.parse::<Percent>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
     fn an_isolated_node_neither_hears_nor_is_heard() {
-        let rules = rules();
+        let rules = rules("drop", "drop");
         assert!(rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"), "{rules}");
         assert!(rules.contains("hook postrouting") && rules.contains("oifname \"eth0\" drop"), "{rules}");
     }

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 pub use kontiki_kubelet::network::namespace::inside;
-use kontiki_kubelet::network::namespace::{add_address, index_of, on_thread, set_default_route, set_up, with_netlink};
+use kontiki_kubelet::network::namespace::{add_address, find, index_of, on_thread, set_default_route, set_up, with_netlink};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
@@ -136,10 +136,25 @@ fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
     [0x02, 0x00, a, b, c, d]
 }
 
+/// Name of a node's port on the bridge.
+fn port_name(node: &str) -> String {
+    node.chars().take(INTERFACE_NAME_MAX).collect()
+}
+
+/// Takes a node's port off the bridge, so that no frame passes until the node's next [`attach`].
+pub fn detach(path: &Path, node: &str) -> Result<()> {
+    let name = port_name(node);
+    inside(path, async move |handle| {
+        let Some(port) = find(&handle, &name).await? else { return Ok(()) };
+        let port = LinkUnspec::new_with_index(port).nocontroller().build();
+        handle.link().set(port).execute().await.with_context(|| format!("detach {name} from the bridge"))
+    })
+}
+
 /// Connects this process's network namespace to the link: called by a node's init.
 pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -> Result<()> {
     let own = File::open("/proc/self/ns/net").context("open this network namespace")?;
-    let name: String = node.chars().take(INTERFACE_NAME_MAX).collect();
+    let name = port_name(node);
     // Nodes start together: until it is in its node, an interface has a name of its own.
     let far_name = format!("to-{:08x}", u32::from(address));
     inside(path, async move |handle| {
