@@ -37,8 +37,11 @@ use std::{ffi::OsString, process::ExitCode};
 use anyhow::{Context, Result};
 use clap::{Args, FromArgMatches, Subcommand};
 
-pub use crate::connection::{CONNECTION_HEADING, Connection};
 use crate::session::Session;
+pub use crate::{
+    connection::{CONNECTION_HEADING, Connection},
+    nodes::out_of_service,
+};
 
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]

@@ -1,15 +1,17 @@
 //! `kontiki node`, which adds, removes and injects faults into nodes of a local cluster, and the internal `node-launch` and `node-init`.
+//! `node out-of-service` works on any cluster.
 
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
+use kontiki_ctl::{Connection, out_of_service};
 use kontiki_deploy::{
     local::{
         containerd,
-        faults::{self, Action},
+        faults::{self, Action, Direction, Percent},
         membership, node_init,
         paths::Paths,
-        preflight,
+        preflight, provision,
     },
     output,
     spec::Role,
@@ -76,9 +78,9 @@ pub fn containerd(arguments: &Containerd) -> Result<ExitCode> {
 /// Flags of `kontiki node`.
 #[derive(clap::Args)]
 pub struct NodeArguments {
-    /// Name of the cluster
-    #[arg(long, global = true, default_value = "kontiki", env = "KONTIKI_NAME")]
-    name: String,
+    /// Name of the local cluster [default: kontiki]
+    #[arg(long, global = true, env = "KONTIKI_NAME")]
+    name: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -109,10 +111,16 @@ enum Command {
     Remove(Target),
     /// Shut the node down gracefully; it stays down
     Stop(Target),
-    /// Start a stopped node
+    /// Start a node after `stop` or `kill --stay-down`
     Start(Target),
-    /// Kill every process, as in a power cut; the node restarts immediately
-    Kill(Target),
+    /// Kill every process, as in a power cut; the node restarts immediately unless --stay-down is given
+    Kill {
+        #[command(flatten)]
+        target: Target,
+        /// Silence the node's link first, and keep the node off until `kontiki node start`
+        #[arg(long)]
+        stay_down: bool,
+    },
     /// Kill Kontiki's own processes with SIGKILL; containers keep running
     Crash(Target),
     /// Pause every process, including containers
@@ -120,14 +128,44 @@ enum Command {
     /// Resume a paused node
     Resume(Target),
     /// Drop all packets to and from the node
-    Isolate(Target),
-    /// Reconnect an isolated node
+    Isolate {
+        #[command(flatten)]
+        target: Target,
+        /// Drop only the packets of this direction: a one-way partition
+        #[arg(long)]
+        direction: Option<Direction>,
+    },
+    /// Drop a random share of the packets to the node
+    Loss {
+        #[command(flatten)]
+        target: Target,
+        /// Share of the packets, such as 5%
+        share: Percent,
+    },
+    /// End a node's isolation or packet loss
     Rejoin(Target),
+    /// Declare that a machine of any cluster is powered off, which releases its pods and volumes
+    OutOfService {
+        #[command(flatten)]
+        target: Target,
+        /// Put the node back into service
+        #[arg(long)]
+        undo: bool,
+        /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or /etc/kontiki/admin.kubeconfig]
+        #[arg(long, value_name = "FILE")]
+        kubeconfig: Option<PathBuf>,
+        /// Name of the kubeconfig's context [default: that of --name, or else the current one]
+        #[arg(long, value_name = "NAME")]
+        context: Option<String>,
+    },
 }
 
 /// Runs the subcommand.
-pub fn run(NodeArguments { name, command }: &NodeArguments) -> Result<()> {
-    preflight::require_root()?;
+pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Result<()> {
+    if !matches!(command, Command::OutOfService { .. }) {
+        preflight::require_root()?;
+    }
+    let name = given_name.as_deref().unwrap_or("kontiki");
     let (Target { node }, action, done) = match command {
         Command::Add { role } => {
             let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };
@@ -138,15 +176,27 @@ pub fn run(NodeArguments { name, command }: &NodeArguments) -> Result<()> {
             output::line(format_args!("{node} was removed"))?;
             return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
         }
+        Command::OutOfService { target, undo, kubeconfig, context } => {
+            let mut connection = Connection { kubeconfig: kubeconfig.clone(), context: context.clone(), ..Connection::default() };
+            if given_name.is_some() && context.is_none() {
+                connection.context = Some(provision::read_spec(&Paths::new(name)?)?.context());
+            }
+            return output::line(super::runtime()?.block_on(out_of_service::run(&connection, &target.node, *undo))?);
+        }
         Command::Stop(target) => (target, Action::Stop, "is stopped; `kontiki node start` or `kontiki up` starts it"),
         Command::Start(target) => (target, Action::Start, "is starting"),
-        Command::Kill(target) => (target, Action::Kill, "was killed and is restarting"),
+        Command::Kill { target, stay_down: true } => (target, Action::PowerCut, "is powered off until `kontiki node start`"),
+        Command::Kill { target, stay_down: false } => (target, Action::Kill, "was killed and is restarting"),
         Command::Crash(target) => {
             (target, Action::Crash, "crashed and its Kontiki processes are restarting; its containers keep running")
         }
         Command::Pause(target) => (target, Action::Pause, "is paused until `kontiki node resume`"),
         Command::Resume(target) => (target, Action::Resume, "is running again"),
-        Command::Isolate(target) => (target, Action::Isolate, "is isolated until `kontiki node rejoin`"),
+        Command::Loss { target, share } => (target, Action::Loss(*share), "loses packets until `kontiki node rejoin`"),
+        Command::Isolate { target, direction: Some(direction) } => {
+            (target, Action::OneWay(*direction), "is isolated in one direction until `kontiki node rejoin`")
+        }
+        Command::Isolate { target, direction: None } => (target, Action::Isolate, "is isolated until `kontiki node rejoin`"),
         Command::Rejoin(target) => (target, Action::Rejoin, "is connected again"),
     };
     faults::act(name, node, action)?;

@@ -1,6 +1,7 @@
 //! `kontiki cordon` and `uncordon`, and the selection of nodes that `drain` shares with them.
 
 pub mod drain;
+pub mod out_of_service;
 mod plan;
 
 use std::process::ExitCode;
