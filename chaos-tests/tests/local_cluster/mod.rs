@@ -7,6 +7,7 @@ mod configuration;
 mod containerd;
 mod dashboard;
 mod egress;
+mod faults;
 mod images;
 mod lifecycle;
 mod membership;
@@ -27,6 +28,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("containerd", containerd::TESTS),
     ("dashboard", dashboard::TESTS),
     ("egress", egress::TESTS),
+    ("faults", faults::TESTS),
     ("images", images::TESTS),
     ("lifecycle", lifecycle::TESTS),
     ("membership", membership::TESTS),

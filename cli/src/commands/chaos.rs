@@ -1,12 +1,13 @@
 //! `kontiki chaos`: fault-injection scenarios for a local cluster.
 
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Result;
 use http::Uri;
 use kontiki_deploy::{
     local::{
         chaos::{
+            custom,
             load::check_address,
             run::{self, Options},
             scenario::SCENARIOS,
@@ -22,15 +23,22 @@ use kontiki_node::cluster::status;
 pub enum Command {
     /// List the scenarios
     List,
-    /// Run a scenario and print a timeline; fail if the cluster does not recover or loses an acknowledged write
+    /// Run a scenario and print a timeline; fail if the cluster does not recover, loses an acknowledged write or exceeds a limit of the file
     Run(Arguments),
 }
 
 /// Flags of `kontiki chaos run`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Name of the scenario
-    scenario: String,
+    /// Name of a built-in scenario
+    #[arg(required_unless_present = "file")]
+    scenario: Option<String>,
+    /// YAML file with your own faults, probes and limits
+    #[arg(short, long, conflicts_with_all = ["scenario", "seed", "probe"])]
+    file: Option<PathBuf>,
+    /// Directory for the reports of --file: junit.xml, report.html, plot.svg and results.json
+    #[arg(long, value_name = "DIR", default_value = "chaos-report", conflicts_with = "scenario")]
+    report_dir: PathBuf,
     /// Seed for the order and targets of the faults; the same seed repeats them [default: random]
     #[arg(long)]
     seed: Option<u64>,
@@ -40,6 +48,10 @@ pub struct Arguments {
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
+}
+
+fn is_healthy(cluster: &str) -> Result<bool> {
+    Ok(status::local::report(cluster)?.problems.is_empty())
 }
 
 /// Runs the subcommand.
@@ -53,18 +65,23 @@ pub fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Run(arguments) => arguments,
     };
+    let file = arguments.file.as_deref().map(custom::Scenario::read).transpose()?;
     preflight::check()?;
     let runtime = super::runtime()?;
     let cancel = runtime.block_on(async { super::until_signal() })?;
-    let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
-    let options = Options {
-        cluster: arguments.name,
-        scenario: arguments.scenario,
-        seed,
-        addresses: arguments.probe,
-        observe: status::local::sample,
-        is_healthy: |name| Ok(status::local::report(name)?.problems.is_empty()),
+    let (cluster, observe) = (arguments.name, status::local::sample);
+    let passed = if let Some(scenario) = file {
+        let options =
+            custom::Options { cluster, report_dir: arguments.report_dir, observe, is_healthy, leader: status::local::leader };
+        custom::run(&scenario, &options, &cancel)?
+    } else {
+        let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
+        let scenario = arguments.scenario.unwrap_or_default();
+        run::run(
+            runtime.handle(),
+            &Options { cluster, scenario, seed, addresses: arguments.probe, observe, is_healthy },
+            &cancel,
+        )?
     };
-    let passed = run::run(runtime.handle(), &options, &cancel)?;
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

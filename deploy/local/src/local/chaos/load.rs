@@ -8,14 +8,16 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use http::Uri;
+use http::{Response, Uri};
 use http_body_util::Empty;
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use kontiki_api::resources::CONFIG_MAPS;
 use kontiki_client::Client;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, runtime::Handle, task::JoinHandle};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Time from one request to the next.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -149,15 +151,18 @@ pub fn check_address(text: &str) -> Result<Uri> {
 async fn probe(uri: &Uri) -> Result<()> {
     let host = uri.host().context("no host")?;
     let stream = TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80))).await.context("connect")?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
-    let connection = tokio::spawn(connection);
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let authority = uri.authority().map_or(host, |authority| authority.as_str());
-    let request = hyper::Request::get(path).header(http::header::HOST, authority).body(Empty::<Bytes>::new())?;
-    let response = sender.send_request(request).await;
-    connection.abort();
-    let status = response.context("no response")?.status();
+    let status = get(stream, uri).await?.0.status();
     if status.is_server_error() { bail!("{status}") } else { Ok(()) }
+}
+
+/// Sends a GET request. Dropping the returned handle closes the connection.
+pub(super) async fn get(stream: TcpStream, uri: &Uri) -> Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let authority = uri.authority().context("no host")?.as_str();
+    let request = hyper::Request::get(path).header(http::header::HOST, authority).body(Empty::<Bytes>::new())?;
+    Ok((sender.send_request(request).await.context("no response")?, connection))
 }
 
 #[cfg(test)]

@@ -33,6 +33,11 @@ pub fn report(name: &str) -> Result<Report> {
     Ok(diagnosis::diagnose(&Observed { host: Some(host), ..observed }, Timestamp::now()))
 }
 
+/// The server that leads the Raft cluster, if there is one.
+pub fn leader(name: &str) -> Result<Option<String>> {
+    Ok(report(name)?.members.into_iter().find(|member| member.state == "leader").map(|member| member.name))
+}
+
 /// The part of the state that the timeline of `kontiki chaos run` follows. It does not wait for unresponsive members.
 pub fn sample(name: &str) -> Result<timeline::Observed> {
     let host = Processes::observe(name)?;

@@ -1,0 +1,17 @@
+//! `kontiki chaos run -f`: a user's faults, probes and limits.
+//!
+//! `scenario` parses the file. `runner` injects one fault at a time, while `probe` sends requests from another node and `cluster`
+//! reads the API. `results` checks the limits, and `report` and `plot` render the outcome; these three are pure.
+
+mod cluster;
+mod plot;
+mod probe;
+mod report;
+mod results;
+mod runner;
+mod scenario;
+
+pub use self::{
+    runner::{Options, run},
+    scenario::Scenario,
+};

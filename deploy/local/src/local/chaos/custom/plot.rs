@@ -1,0 +1,120 @@
+//! Plots requests and faults over time as SVG. Pure.
+//!
+//! Each probe has a row of bars that show the failed share of the requests that started in an interval. The size does not depend
+//! on the number of requests, and the colors are readable on light and dark backgrounds.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{report::escape, results::Injection, scenario::Probe};
+
+const MARGIN: f64 = 20.0;
+const WIDTH: f64 = 720.0;
+/// Height of the legend and the faults.
+const HEADER: f64 = 56.0;
+const ROW: f64 = 84.0;
+const BAR: f64 = 60.0;
+const BARS_MAX: f64 = 144.0;
+const TEXT: &str = "#768390";
+const SUCCEEDED: &str = "#4c8fd6";
+const FAILED: &str = "#e5534b";
+const FAULT: &str = "#b8860b";
+const READY: &str = "#2da44e";
+
+pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
+    let starts = injections.iter().flat_map(|one| one.requests.iter().flatten()).map(|request| request.started);
+    let times =
+        starts.chain(injections.iter().flat_map(|one| [one.began, one.ended, one.began + one.pods_ready.unwrap_or_default()]));
+    let (first, last) = (times.clone().min().unwrap_or_default().as_secs_f64(), times.max().unwrap_or_default().as_secs_f64());
+    let scale = WIDTH / (last - first).max(1.0);
+    let x = |time: Duration| (time.as_secs_f64() - first) * scale;
+    let bottom = HEADER + ROW * probes.len() as f64;
+    let (width, height) = (WIDTH + 2.0 * MARGIN, bottom + 26.0);
+    let mut svg = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"-{MARGIN} 0 {width} {height}\" \
+         font-family=\"sans-serif\" font-size=\"13\" role=\"img\">\n<title>Requests and faults over time</title>\n"
+    );
+    svg += &text(0.0, 14.0, SUCCEEDED, "■ requests that succeeded");
+    svg += &text(190.0, 14.0, FAILED, "■ requests that failed");
+    if injections.iter().any(|injection| injection.pods_ready.is_some()) {
+        svg += &text(350.0, 14.0, READY, "| pods Ready on other nodes");
+    }
+    for (row, probe) in probes.iter().enumerate() {
+        let top = HEADER + ROW * (row + 1) as f64 - BAR;
+        let requests = injections.iter().filter_map(|injection| injection.requests.get(row)).flatten();
+        let step = (WIDTH / BARS_MAX).max(5.0 * probe.period().as_secs_f64() * scale);
+        svg += &text(0.0, top - 6.0, TEXT, probe.name());
+        svg += &bars(requests.map(|request| (x(request.started), request.outcome.is_err())), step, top);
+    }
+    let mut label_end = 0.0;
+    for injection in injections {
+        let left = x(injection.began);
+        let band = rectangle(left, 44.0, (x(injection.ended) - left).max(2.0), 8.0);
+        svg += &format!("<g><title>{}</title>{}</g>\n", escape(&injection.name), path(FAULT, &band));
+        // A label that would overlap the previous one is left to the tooltip.
+        let length = 7.0 * injection.name.len() as f64;
+        let start = left.min(WIDTH - length);
+        if start >= label_end {
+            svg += &text(start, 38.0, FAULT, &injection.name);
+            label_end = start + length;
+        }
+        if let Some(after) = injection.pods_ready {
+            svg += &path(READY, &rectangle(x(injection.began + after), 44.0, 2.0, bottom - 44.0));
+        }
+    }
+    // The axis counts from the first fault.
+    let origin = injections.first().map_or(0.0, |injection| x(injection.began));
+    let mut steps = (0..7).flat_map(|power| [1_u32, 2, 5].map(|digit| f64::from(digit * 10_u32.pow(power))));
+    let step = steps.find(|step| step * scale >= 60.0).unwrap_or(f64::MAX);
+    for seconds in (-12..=12).map(|tick: i32| f64::from(tick) * step) {
+        let at = origin + seconds * scale;
+        if (0.0..=WIDTH - MARGIN).contains(&at) {
+            svg += &path(TEXT, &rectangle(at, bottom, 1.0, 5.0));
+            svg += &text(at - 4.0, bottom + 19.0, TEXT, &format!("{seconds} s"));
+        }
+    }
+    svg + "</svg>\n"
+}
+
+/// `requests` yields each request's position and whether it failed. `step` is the distance between bars.
+fn bars(requests: impl Iterator<Item = (f64, bool)>, step: f64, top: f64) -> String {
+    let mut counts = BTreeMap::<u32, (u32, u32)>::new();
+    for (position, has_failed) in requests {
+        let (total, failed) = counts.entry((position / step) as u32).or_default();
+        *total += 1;
+        *failed += u32::from(has_failed);
+    }
+    let (mut successes, mut failures) = (String::new(), String::new());
+    for (index, (total, failed)) in counts {
+        let (left, mut height) = (f64::from(index) * step, 0.0);
+        if failed > 0 {
+            // A single failure stays visible.
+            height = (BAR * f64::from(failed) / f64::from(total)).max(3.0);
+            failures += &rectangle(left, top, step - 1.0, height);
+        }
+        successes += &rectangle(left, top + height, step - 1.0, BAR - height);
+    }
+    [path(SUCCEEDED, &successes), path(FAILED, &failures)].concat()
+}
+
+fn rectangle(x: f64, y: f64, width: f64, height: f64) -> String {
+    format!("M{x:.1} {y:.0}h{width:.1}V{:.0}H{x:.1}z", y + height)
+}
+
+fn path(color: &str, shape: &str) -> String {
+    format!("<path fill=\"{color}\" d=\"{shape}\"/>\n")
+}
+
+fn text(x: f64, y: f64, color: &str, content: &str) -> String {
+    format!("<text x=\"{x:.0}\" y=\"{y:.0}\" fill=\"{color}\">{}</text>\n", escape(content))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bar_is_split_by_the_failed_share() {
+        let expected = [path(SUCCEEDED, "M0.0 30h4.0V60H0.0z"), path(FAILED, "M0.0 0h4.0V30H0.0z")].concat();
+        assert_eq!(bars([(1.0, true), (2.0, false)].into_iter(), 5.0, 0.0), expected);
+    }
+}

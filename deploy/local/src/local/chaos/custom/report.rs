@@ -1,0 +1,110 @@
+//! Renders the reports of a run. Pure. All text from the scenario or the cluster passes through [`escape`].
+
+use serde_json::{Value, json};
+
+use super::{
+    plot,
+    results::{Check, Injection},
+    scenario::{Probe, Scenario},
+};
+
+const STYLE: &str = ":root{color-scheme:light dark}body{font:15px sans-serif;max-width:60em;margin:2em auto}\
+                     svg{width:100%;height:auto}td{padding:.2em .6em}.FAILED{color:#e5534b}";
+
+/// The name and contents of each report. `error` is why the run did not complete.
+pub fn files(
+    scenario: &Scenario,
+    injections: &[Injection],
+    checks: &[Check],
+    error: Option<&str>,
+) -> [(&'static str, String); 4] {
+    let message = error.unwrap_or("the cluster recovered from every fault").to_owned();
+    let completion = Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
+    let checks: Vec<&Check> = checks.iter().chain([&completion]).collect();
+    let (title, svg) = (escape(&scenario.name), plot::svg(&scenario.probes, injections));
+    let faults: Vec<Value> = injections.iter().map(|injection| measurements(injection, &scenario.probes)).collect();
+    let results = json!({"passed": checks.iter().all(|check| check.passed), "error": error, "faults": faults});
+    [
+        ("junit.xml", junit(&title, &checks)),
+        ("report.html", html(&title, &svg, &checks)),
+        ("plot.svg", svg),
+        ("results.json", format!("{results:#}\n")),
+    ]
+}
+
+pub fn verdict(check: &Check) -> &'static str {
+    if check.passed { "ok" } else { "FAILED" }
+}
+
+/// For element text and double-quoted attributes. Characters that XML forbids become spaces.
+pub fn escape(text: &str) -> String {
+    let text = text.replace(|character: char| character.is_control() || matches!(character, '\u{fffe}' | '\u{ffff}'), " ");
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+fn junit(title: &str, checks: &[&Check]) -> String {
+    let (tests, failures) = (checks.len(), checks.iter().filter(|check| !check.passed).count());
+    let mut xml = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n".to_owned();
+    xml += &format!("<testsuite name=\"{title}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\">\n");
+    for check in checks {
+        let (name, message) = (escape(&check.name), escape(&check.message));
+        let body = if check.passed {
+            format!("<system-out>{message}</system-out>")
+        } else {
+            format!("<failure message=\"{message}\"/>")
+        };
+        xml += &format!("<testcase classname=\"{title}\" name=\"{name}\">{body}</testcase>\n");
+    }
+    xml + "</testsuite>\n</testsuites>\n"
+}
+
+fn html(title: &str, svg: &str, checks: &[&Check]) -> String {
+    let outcome = if checks.iter().all(|check| check.passed) { "passed" } else { "failed" };
+    let mut page = format!("<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>{title}</title>\n");
+    page += &format!("<style>{STYLE}</style>\n<h1>{title} {outcome}</h1>\n{svg}<table>\n");
+    for check in checks {
+        page +=
+            &format!("<tr class=\"{0}\"><td>{0}<td>{1}<td>{2}\n", verdict(check), escape(&check.name), escape(&check.message));
+    }
+    page + "</table>\n</html>\n"
+}
+
+fn measurements(injection: &Injection, probes: &[Probe]) -> Value {
+    let probes = probes.iter().zip(&injection.requests).map(|(probe, requests)| {
+        let summary = injection.summarize(probe, requests);
+        json!({
+            "name": probe.name(),
+            "requests": summary.requests,
+            "failed": summary.failed,
+            "failedInRecovery": summary.failed_in_recovery,
+            "longestOutage": summary.longest_outage.as_secs_f64(),
+            "lastFailure": summary.last_failure.as_secs_f64(),
+        })
+    });
+    json!({
+        "name": injection.name,
+        "began": injection.began.as_secs_f64(),
+        "ended": injection.ended.as_secs_f64(),
+        "podsReady": injection.pods_ready.map(|time| time.as_secs_f64()),
+        "probes": probes.collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::results::tests::injection, *};
+
+    #[test]
+    fn reports_escape_text_and_count_an_error_as_a_failure() {
+        let text = "<b>\"&\u{1b}";
+        let mut scenario = Scenario::parse(b"probes: [{tcp: 'a:1'}]\nfaults: [{kind: kill, target: leader}]").unwrap();
+        scenario.name = text.into();
+        let injection = Injection { name: text.into(), ..injection(&[30]) };
+        let checks = injection.checks(1, &scenario.probes);
+        let [junit, html, svg, _] = files(&scenario, &[injection], &checks, Some(text)).map(|(_, contents)| contents);
+        assert!(junit.contains("tests=\"3\" failures=\"1\"") && html.contains(&svg), "{junit}");
+        for report in [junit, html, svg] {
+            assert!(report.contains("&lt;b&gt;&quot;&amp; ") && !report.contains("<b>"), "{report}");
+        }
+    }
+}
