@@ -93,7 +93,7 @@ test-install: setup-test
 
 # Benchmarks
 
-.PHONY: load-generators bench bench-scale bench-chaos profile
+.PHONY: load-generators bench bench-scale bench-chaos bench-failover profile
 load-generators: build
 	@$(BUILD_TUNED) -p kontiki-load
 
@@ -107,6 +107,10 @@ bench-scale: load-generators
 # Measures availability during, and memory after, MINUTES= of `kontiki chaos run`.
 bench-chaos: build
 	tools/bench/chaos.sh $(RELEASE) $(or $(MINUTES),60)
+
+# Measures outages after power cuts. PARTS=, CUTS=, MINUTES= and OUT= are described in docs/chaos.md.
+bench-failover: build
+	tools/bench/failover.sh $(RELEASE)
 
 # Records the optimization profile that `make build` uses.
 profile: setup
