@@ -63,6 +63,10 @@ impl Routes {
         problems.extend(encryption::decryption_problem(&self.running));
         problems.extend(tasks::backups::unreported_problem(&self.running));
         let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
+        if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
+            // The member with the alarm reports the cause of these.
+            problems.retain(|problem| !problem.contains("database space exceeded"));
+        }
         for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id()) {
             problems.push(match alarm.alarm() {
                 AlarmType::Nospace => "the store is out of space and refuses writes; free some with `kontiki delete`, or raise --quota-backend-bytes".to_owned(),
