@@ -45,7 +45,8 @@ pub fn workloads_do_what_they_say(fixture: &Fixture) -> Result<()> {
 fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     run(kubectl, &["exec", "web-0", "--", "sh", "-c", "echo kept > /data/file"])?;
     let before = get(kubectl, &["pod", "web-0"])?;
-    run(kubectl, &["delete", "pod", "web-0"])?;
+    // kubectl waits by name, forever if the successor appears between its first read and its list.
+    run(kubectl, &["delete", "pod", "web-0", "--wait=false"])?;
     eventually(DEADLINE, "the next pod finds the file", || {
         let is_next = get(kubectl, &["pod", "web-0"]).is_ok_and(|now| now["metadata"]["uid"] != before["metadata"]["uid"]);
         let read = || run(kubectl, &["exec", "web-0", "--", "cat", "/data/file"]).ok();
