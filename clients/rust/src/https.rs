@@ -1,6 +1,6 @@
 //! The HTTPS transport to one or more API servers. It fails over to the next server when one does not respond.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
+    rt::TokioTimer,
 };
 use parking_lot::Mutex;
 use rustls::{
@@ -18,6 +18,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
 };
+use tokio_util::sync::CancellationToken;
 use tower::{Service, util::MapFuture};
 
 use crate::{
@@ -57,6 +58,17 @@ type InTime = MapFuture<Connector, fn(Connecting) -> Connecting>;
 struct Pool {
     client: Client<InTime, Full<Bytes>>,
     certificate: Option<Arc<CertifiedKey>>,
+    executor: Executor,
+}
+
+/// Runs the tasks of connections. Cancelling the token closes them.
+#[derive(Clone, Default)]
+struct Executor(CancellationToken);
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
 }
 
 /// Connections to a cluster.
@@ -69,8 +81,8 @@ pub struct HttpsTransport {
 }
 
 impl Pool {
-    fn new(connector: Connector, certificate: Option<Arc<CertifiedKey>>) -> Self {
-        let client = Client::builder(TokioExecutor::new())
+    fn new(connector: Connector, certificate: Option<Arc<CertifiedKey>>, executor: Executor) -> Self {
+        let client = Client::builder(executor.clone())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE)
@@ -78,7 +90,7 @@ impl Pool {
             .http2_keep_alive_timeout(KEEP_ALIVE)
             .http2_keep_alive_while_idle(true)
             .build(InTime::new(connector, in_time));
-        Self { client, certificate }
+        Self { client, certificate, executor }
     }
 }
 
@@ -108,7 +120,7 @@ impl HttpsTransport {
             .https_only()
             .enable_all_versions()
             .wrap_connector(connector);
-        let pool = Mutex::new(Arc::new(Pool::new(connector.clone(), shown(config.identity.as_ref()))));
+        let pool = Mutex::new(Arc::new(Pool::new(connector.clone(), shown(config.identity.as_ref()), Executor::default())));
         Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
     }
 
@@ -116,6 +128,15 @@ impl HttpsTransport {
     pub fn set_servers(&self, servers: &[String]) -> Result<(), Error> {
         self.servers.replace(Servers::parse(servers)?);
         Ok(())
+    }
+
+    /// Leaves the servers at these addresses without waiting for a keep-alive timeout, if another server remains. That closes all
+    /// connections, so requests and watches in progress fail with a transport error.
+    pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
+        if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address))) {
+            let fresh = Pool::new(self.connector.clone(), shown(self.identity.as_ref()), Executor::default());
+            std::mem::replace(&mut *self.pool.lock(), Arc::new(fresh)).executor.0.cancel();
+        }
     }
 
     /// Other connections than these, if they would begin with another certificate.
@@ -127,14 +148,16 @@ impl HttpsTransport {
             if chain(&certificate) == chain(&used.certificate) {
                 return None;
             }
-            *pool = Arc::new(Pool::new(self.connector.clone(), certificate));
+            *pool = Arc::new(Pool::new(self.connector.clone(), certificate, used.executor.clone()));
         }
         Some(Arc::clone(&pool))
     }
 
     async fn ask(&self, pool: &Pool, head: &Parts, body: &Bytes) -> Result<Response<Incoming>, Error> {
         let send = |attempt: Request<Bytes>| {
-            let asked = pool.client.request(attempt.map(Full::new));
+            // An earlier attempt may have failed because the pool was closed.
+            let current = pool.executor.0.is_cancelled().then(|| Arc::clone(&self.pool.lock()));
+            let asked = current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
             async move {
                 // Who cannot be connected to has not seen the request.
                 asked.await.map_err(|error| Unanswered { was_sent: !error.is_connect(), message: describe(&error) })

@@ -3,6 +3,8 @@
 //! The cache holds projections: `T` decodes only the fields that its consumer needs. Change callbacks run in order, after the
 //! cache has been updated, and must not block.
 
+mod checkpoint;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
@@ -73,11 +75,13 @@ pub struct ReflectorOptions {
 pub struct Reflector<T> {
     picture: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
+    /// The same as `synced`, unless a checkpoint has filled the cache.
+    listed: watch::Receiver<bool>,
 }
 
 impl<T> Clone for Reflector<T> {
     fn clone(&self) -> Self {
-        Self { picture: Arc::clone(&self.picture), synced: self.synced.clone() }
+        Self { picture: Arc::clone(&self.picture), synced: self.synced.clone(), listed: self.listed.clone() }
     }
 }
 
@@ -165,7 +169,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         let picture = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
         let prepared = Prepared { client, key, options, picture: Arc::clone(&picture), synced: sender };
-        (Self { picture, synced }, prepared)
+        (Self { picture, listed: synced.clone(), synced }, prepared)
     }
 
     /// A picture that follows nothing, for tests of what reads one.
@@ -175,7 +179,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         for (key, object) in objects {
             picture.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new() }));
         }
-        Self { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1 }
+        Self { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
     }
 
     /// One object.
@@ -316,7 +320,8 @@ mod tests {
         }
         picture.replace(&ObjectKey::new("c", "x"), entry(5));
         picture.replace(&ObjectKey::new("a", "x"), None);
-        let reflector = Reflector { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1 };
+        let reflector =
+            Reflector { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
         let values = |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
         assert_eq!(values(reflector.in_namespace("b")), [2, 3]);
         assert_eq!(values(reflector.indexed("odd")), [3, 5]);

@@ -61,6 +61,15 @@ impl Servers {
         }
     }
 
+    /// Moves on from the current server while `is_dead` holds for its host. Returns whether some servers are dead and others are not.
+    pub fn skip(&self, is_dead: impl Fn(&str) -> bool) -> bool {
+        let (addresses, current) = (self.addresses.read(), self.current.load(Ordering::Relaxed));
+        let is_dead = |server: &Uri| server.host().is_some_and(&is_dead);
+        let next = (current..current + addresses.len()).find(|server| !is_dead(&addresses[server % addresses.len()]));
+        self.current.store(next.unwrap_or(current), Ordering::Relaxed);
+        next.is_some() && addresses.iter().any(is_dead)
+    }
+
     /// Sends a request to one server after the other until one answers. Who may have got it is asked to write something only once;
     /// one that has lost the others says 503 until it finds them, and the next one can read.
     pub async fn ask<B, F>(&self, head: &Parts, body: &Bytes, send: impl Fn(Request<Bytes>) -> F) -> Result<Response<B>, Error>
