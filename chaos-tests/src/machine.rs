@@ -157,6 +157,11 @@ impl<'a> Machine<'a> {
         Ok(command)
     }
 
+    /// Opens its network namespace.
+    pub fn network(&self) -> Result<File> {
+        Ok(File::open(format!("/proc/{}/ns/net", self.power.as_ref().context("the machine is off")?.1))?)
+    }
+
     /// Runs a shell script on the machine and returns its output.
     pub fn shell(&self, script: &str) -> Result<String> {
         text(&self.command(Path::new("sh"))?.args(["-ec", script]).output()?).with_context(|| format!("{}: {script}", self.name))

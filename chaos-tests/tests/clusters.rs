@@ -4,6 +4,7 @@ mod chaos;
 mod end_to_end;
 #[path = "common/explicit.rs"]
 mod explicit;
+mod failover;
 mod grpc;
 mod local_cluster;
 mod machines;
@@ -24,6 +25,7 @@ fn main() -> ExitCode {
     suites::run([
         ("chaos", chaos::cases()),
         ("end_to_end", end_to_end::cases()),
+        ("failover", failover::cases()),
         ("grpc", grpc::cases()),
         ("local_cluster", local_cluster::cases()),
         ("machines", machines::cases()),

@@ -55,7 +55,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
     ("proxy", &["metrics", "api", "client"]),
     ("kubelet", &["proto", "metrics", "yaml", "api", "client", "shim"]),
     ("kubelet/shim", &[]),
-    ("deploy/local", &["api", "client", "kubelet"]),
+    ("deploy/local", &["yaml", "api", "client", "kubelet"]),
     (
         "deploy/node",
         &[

@@ -2,9 +2,10 @@
 
 use crate::{
     autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set, deployment,
-    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, garbage_collector,
-    job, namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim, resource_quota,
-    service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished, vertical_autoscaler, volume,
+    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, failover,
+    garbage_collector, job, namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim,
+    resource_quota, service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner, ttl_after_finished,
+    vertical_autoscaler, volume,
 };
 
 /// Every controller, in the order in which their event handlers are registered.
@@ -42,6 +43,7 @@ pub fn controllers() -> Vec<Controller> {
         Controller::new(token_cleaner::start),
         Controller::new(node_ipam::start),
         Controller::new(node_lifecycle::start),
+        Controller::new(failover::start),
         Controller::new(node_role::start),
         Controller::new(node_ttl::start),
         Controller::new(taint_eviction::start),

@@ -38,6 +38,7 @@ pub mod disruption;
 pub mod endpoint_slice;
 pub mod endpoint_slice_mirroring;
 pub mod endpoints;
+pub mod failover;
 pub mod garbage_collector;
 pub mod job;
 pub mod namespace;
@@ -86,6 +87,8 @@ pub struct Options {
     pub node_monitor_grace_period: Duration,
     /// How fast pods are driven away from nodes that are not ready.
     pub eviction_rates: node_lifecycle::Rates,
+    /// When the pods of an unreachable node are replaced, unless an annotation says otherwise.
+    pub failover_after: failover::Delay,
 }
 
 /// Campaigns for the Lease, and runs every controller while it holds it; ends with `cancel`.

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use kontiki_api::resources::{NODES, PODS};
 use kontiki_client::{DeleteOptions, Error};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -75,12 +75,28 @@ pub fn plan(
 
 /// Begins to collect pods.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    // An operator who has marked a node as out of service is waiting for its pods.
+    let released = Arc::new(Notify::new());
+    let notify = Arc::clone(&released);
+    let check = move |node: &Node| {
+        if node.is_out_of_service() {
+            notify.notify_one();
+        }
+    };
+    context.nodes.on_version(check.clone());
+    let all = Arc::clone(context);
+    context.pods.on_change(move |change| {
+        let is_first = change.old.as_ref().is_none_or(|old| !old.metadata.is_deleted());
+        let deleted = change.new.as_ref().filter(|pod| is_first && pod.metadata.is_deleted());
+        deleted.and_then(|pod| all.nodes.get("", &pod.spec.node_name)).iter().for_each(|node| check(node));
+    });
     let context = Arc::clone(context);
     Box::pin(async move {
         let mut missing = HashMap::new();
         loop {
             tokio::select! {
                 () = tokio::time::sleep(EVERY) => {}
+                () = released.notified() => {}
                 () = cancel.cancelled() => return,
             }
             let pods = context.pods.list();

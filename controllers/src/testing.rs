@@ -162,6 +162,7 @@ fn options(api: Arc<Api>) -> Options {
         vertical_autoscaler: None,
         node_monitor_grace_period: Duration::ZERO,
         eviction_rates: Rates::default(),
+        failover_after: crate::failover::Delay::default(),
     }
 }
 

@@ -53,6 +53,8 @@ pub struct Health {
 /// How the node is, followed.
 #[derive(Clone, Debug)]
 pub struct NodeHealth {
+    /// Whether the kubelet has received its pods from a server.
+    pub has_pods: watch::Sender<bool>,
     now: watch::Sender<Health>,
     /// What the API server was told last.
     told: watch::Sender<Health>,
@@ -60,7 +62,11 @@ pub struct NodeHealth {
 
 impl Default for NodeHealth {
     fn default() -> Self {
-        Self { now: watch::Sender::new(Health::default()), told: watch::Sender::new(Health::default()) }
+        Self {
+            has_pods: watch::Sender::default(),
+            now: watch::Sender::new(Health::default()),
+            told: watch::Sender::new(Health::default()),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Pause after a connection that could not be accepted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -72,14 +72,17 @@ impl Drop for Permit {
     }
 }
 
-/// Gives each connection to `converse` until `cancel`, which ends those that there are too. Who comes when all places are
-/// taken is turned away.
+/// Passes each connection to `converse` until `cancel`, and closes those that are still open `drain` later. A connection beyond the
+/// limits is closed at once.
 pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     limits: Limits,
     converse: impl Fn(TcpStream, SocketAddr) -> Conversation,
+    drain: Duration,
     cancel: CancellationToken,
 ) {
+    let (open, close) = (TaskTracker::new(), CancellationToken::new());
+    let _close = close.clone().drop_guard();
     let guests = ConnectionLimiter::new(limits);
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {
         let Ok((stream, from)) = accepted else {
@@ -87,10 +90,13 @@ pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
             continue;
         };
         let Some(seat) = guests.acquire(from.ip()) else { continue };
-        let conversation = cancel.clone().run_until_cancelled_owned(converse(stream, from));
-        tokio::spawn(async move {
+        let conversation = close.clone().run_until_cancelled_owned(converse(stream, from));
+        open.spawn(async move {
             conversation.await;
             drop(seat);
         });
     }
+    drop(listener);
+    open.close();
+    drop(tokio::time::timeout(drain, open.wait()).await);
 }

@@ -4,7 +4,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use crate::model::{Endpoint, Node, ServicePort, Slice};
+use crate::{
+    detector::Unreachable,
+    model::{Endpoint, Node, ServicePort, Slice},
+};
 
 /// Address and port of an endpoint.
 pub type Target = (IpAddr, u16);
@@ -54,8 +57,14 @@ pub struct Endpoints {
 }
 
 /// Endpoints of a port: ready ones, else those that end and still answer; of the ready ones, rather those that are
-/// meant for this node or zone.
-pub fn of<'a>(slices: impl Iterator<Item = &'a Arc<Slice>>, port: &ServicePort, family: Family, node: &Node) -> Endpoints {
+/// meant for this node or zone. Those on `unreachable` nodes are left out, unless no other one can receive traffic.
+pub fn of<'a>(
+    slices: impl Iterator<Item = &'a Arc<Slice>>,
+    port: &ServicePort,
+    family: Family,
+    node: &Node,
+    unreachable: &Unreachable,
+) -> Endpoints {
     let mut all: Vec<(&Endpoint, Target)> = Vec::new();
     for slice in slices.filter(|slice| slice.address_type == family.address_type() && !slice.is_headless()) {
         let protocol = |own: &str| own == port.protocol || (own.is_empty() && port.protocol == "TCP");
@@ -63,6 +72,9 @@ pub fn of<'a>(slices: impl Iterator<Item = &'a Arc<Slice>>, port: &ServicePort, 
         let Some(number) = number.and_then(|own| own.port) else { continue };
         let targets = slice.endpoints.iter().filter_map(|endpoint| Some((endpoint, (endpoint.address()?, number))));
         all.extend(targets.filter(|(_, (address, _))| Family::of(address) == family));
+    }
+    if all.iter().any(|(endpoint, _)| (endpoint.is_ready() || endpoint.is_last_resort()) && !unreachable.includes(endpoint)) {
+        all.retain(|(endpoint, _)| !unreachable.includes(endpoint));
     }
     let is_local = |endpoint: &Endpoint| !endpoint.node_name.is_empty() && endpoint.node_name == node.metadata.name;
     let ready: Vec<_> = all.iter().filter(|(endpoint, _)| endpoint.is_ready()).copied().collect();
@@ -113,13 +125,13 @@ mod tests {
         .unwrap();
         let ports = json!([{"name": "http", "protocol": "TCP", "port": 8080}]);
         let slices = [Arc::new(slice("web", json!({"endpoints": endpoints, "ports": ports})))];
-        let found = of(slices.iter(), &port, Family::V4, &node);
+        let found = of(slices.iter(), &port, Family::V4, &node, &Unreachable::default());
         let last = |list: &[Target]| -> Vec<u8> {
             let last = |address: &IpAddr| address.to_string().rsplit('.').next().unwrap().parse().unwrap();
             list.iter().map(|(address, _)| last(address)).collect()
         };
         assert_eq!((last(&found.cluster).as_slice(), last(&found.local).as_slice()), (cluster, local), "{endpoints}");
-        assert!(of(slices.iter(), &port, Family::V6, &node).cluster.is_empty());
+        assert!(of(slices.iter(), &port, Family::V6, &node, &Unreachable::default()).cluster.is_empty());
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub enum Part {
     DnsServer,
     /// The DNS ConfigMap.
     DnsConfiguration,
+    /// The failure detector's sockets.
+    Detector,
 }
 
 /// The error of each part whose last attempt failed. Clones share the state.

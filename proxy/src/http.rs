@@ -49,7 +49,7 @@ pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send
             }
         }
     };
-    connections::serve(listener, CONNECTIONS_MAX, converse, cancel).await;
+    connections::serve(listener, CONNECTIONS_MAX, converse, Duration::ZERO, cancel).await;
 }
 
 /// Counters as Prometheus reads them.

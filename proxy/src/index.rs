@@ -8,7 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use crate::model::{Service, Slice};
+use crate::{
+    detector::Unreachable,
+    model::{Endpoint, Service, Slice},
+};
 
 /// Namespace and name of a Service.
 pub type Key = (String, String);
@@ -21,6 +24,7 @@ pub struct Index {
     addresses: BTreeSet<(IpAddr, Key)>,
     namespaces: HashMap<String, usize>,
     is_complete: bool,
+    unreachable: Arc<Unreachable>,
 }
 
 impl Index {
@@ -89,6 +93,19 @@ impl Index {
         if !own && !of_endpoint() {
             self.addresses.remove(&(address, key.clone()));
         }
+    }
+
+    /// Returns the Services that have an endpoint whose reachability has changed.
+    pub fn set_unreachable(&mut self, unreachable: Arc<Unreachable>) -> Vec<Key> {
+        let previous = std::mem::replace(&mut self.unreachable, unreachable);
+        let has_changed = |endpoint: &Endpoint| previous.includes(endpoint) != self.unreachable.includes(endpoint);
+        self.keys().filter(|key| self.slices_of(key).flat_map(|slice| &slice.endpoints).any(has_changed)).cloned().collect()
+    }
+
+    /// The nodes whose endpoints get no new connections.
+    #[must_use]
+    pub fn unreachable(&self) -> &Arc<Unreachable> {
+        &self.unreachable
     }
 
     /// Says that all Services and slices which there were at the start are in.

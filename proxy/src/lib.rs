@@ -8,6 +8,7 @@ mod affinity;
 pub mod base;
 mod connections;
 pub mod conntrack;
+pub mod detector;
 pub mod dns;
 pub mod endpoints;
 pub mod failures;
@@ -70,6 +71,12 @@ pub struct Options {
     pub reserved: reserved::Reserved,
     /// The addresses of all Nodes.
     pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
+    /// The nodes that the failure detector cannot reach.
+    pub unreachable: tokio::sync::watch::Receiver<Arc<detector::Unreachable>>,
+    /// The directory for checkpoints, which are used while no server responds.
+    pub checkpoints: PathBuf,
+    /// Keeps the DNS server's sockets open across a restart.
+    pub dns_sockets: dns::SocketHolder,
     /// Receives the errors that persist.
     pub failures: failures::Failures,
 }

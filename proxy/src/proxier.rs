@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Options, affinity, base, conntrack,
+    detector::Unreachable,
     endpoints::{self, Family},
     failures::{Failures, Part},
     health::{Checks, Ports},
@@ -70,6 +71,7 @@ pub struct Proxier {
     failures: Failures,
     reserved: Reserved,
     all_node_addresses: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
+    unreachable: watch::Receiver<Arc<Unreachable>>,
     dns_address: Option<IpAddr>,
     loopback_load_balancers: Option<Cidr>,
 }
@@ -78,7 +80,7 @@ impl Proxier {
     /// Begins to follow; fills the index.
     pub fn follow(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
         let news = Arc::new(PendingChanges { status, ..PendingChanges::default() });
-        let all = ReflectorOptions::default();
+        let (all, file) = (ReflectorOptions::default(), |name| options.checkpoints.join(name));
         // The DNS server reads the index too.
         let watches = options.proxies_services || options.serves_dns;
         let (known, said) = (Arc::clone(&index), Arc::clone(&news));
@@ -88,7 +90,14 @@ impl Proxier {
             said.of([key]);
         };
         let services = if watches {
-            Reflector::start(options.client.clone(), SERVICES, all.clone(), on_service, cancel.clone())
+            Reflector::start_with_checkpoint(
+                options.client.clone(),
+                SERVICES,
+                all.clone(),
+                file("services.json"),
+                on_service,
+                cancel.clone(),
+            )
         } else {
             Reflector::fixed([])
         };
@@ -98,7 +107,14 @@ impl Proxier {
             said.of(keys);
         };
         let slices = if watches {
-            Reflector::start(options.client.clone(), ENDPOINT_SLICES, all, on_slice, cancel.clone())
+            Reflector::start_with_checkpoint(
+                options.client.clone(),
+                ENDPOINT_SLICES,
+                all,
+                file("endpointslices.json"),
+                on_slice,
+                cancel.clone(),
+            )
         } else {
             Reflector::fixed([])
         };
@@ -115,7 +131,8 @@ impl Proxier {
                 said.of(keys);
             }
         };
-        let node = Reflector::start(options.client.clone(), NODES, own, on_node, cancel.clone());
+        let node =
+            Reflector::start_with_checkpoint(options.client.clone(), NODES, own, file("node.json"), on_node, cancel.clone());
         Self {
             index,
             news,
@@ -130,6 +147,7 @@ impl Proxier {
             failures: options.failures.clone(),
             reserved: options.reserved.clone(),
             all_node_addresses: options.all_node_addresses.clone(),
+            unreachable: options.unreachable.clone(),
             dns_address: options.serves_dns.then_some(options.dns_address.into()),
             loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
         }
@@ -146,6 +164,7 @@ impl Proxier {
                 .extend(slice.endpoints.iter().filter_map(|endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok()));
         }
         NodeContext {
+            unreachable: Arc::clone(self.index.read().unreachable()),
             reserved,
             node: Arc::new(node),
             node_addresses,
@@ -163,8 +182,16 @@ impl Proxier {
                 self.news.notify.notify_one();
             }
         };
+        let mut unreachable = self.unreachable.clone();
+        unreachable.mark_changed();
+        let apply_verdicts = async {
+            while unreachable.changed().await.is_ok() {
+                let affected = self.index.write().set_unreachable(unreachable.borrow_and_update().clone());
+                self.news.of(affected);
+            }
+        };
         tokio::select! {
-            _ = futures::future::join(self.keep(nft::LOOK_PERIOD), wake_on_new_nodes) => {}
+            _ = futures::future::join3(apply_verdicts, self.keep(nft::LOOK_PERIOD), wake_on_new_nodes) => {}
             () = cancel.cancelled() => {}
         }
     }
@@ -309,7 +336,9 @@ impl Proxier {
         let port = service.spec.health_check_node_port;
         let wanted = port != 0 && service.spec.external_traffic_policy == "Local";
         let here = |family| {
-            let found = |port: &ServicePort| endpoints::of(index.slices_of(key), port, family, &around.node).ready_here;
+            let found = |port: &ServicePort| {
+                endpoints::of(index.slices_of(key), port, family, &around.node, &around.unreachable).ready_here
+            };
             service.spec.ports.iter().flat_map(found).map(|(address, _)| address).collect::<BTreeSet<IpAddr>>().len()
         };
         // One that has an address of each family counts once.

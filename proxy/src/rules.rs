@@ -13,6 +13,7 @@ use crate::{
     affinity,
     base::{ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, mark, word},
     conntrack,
+    detector::Unreachable,
     endpoints::{self, Endpoints, Family, Target},
     model::{Meta, Node, Service, ServicePort, Slice},
     ranges::outermost,
@@ -35,6 +36,8 @@ pub struct NodeContext {
     pub loopback_load_balancers: Option<Cidr>,
     /// What no Service may capture.
     pub reserved: Reserved,
+    /// The nodes whose endpoints get no new connections.
+    pub unreachable: Arc<Unreachable>,
 }
 
 impl NodeContext {
@@ -62,7 +65,7 @@ pub fn fragment<'a>(
     }
     addresses.iter().for_each(|address| fragment.element("cluster_ips", address.to_string(), None));
     for port in &service.spec.ports {
-        let found = endpoints::of(slices.clone(), port, family, &around.node);
+        let found = endpoints::of(slices.clone(), port, family, &around.node, &around.unreachable);
         let mut writer = Writer { fragment: &mut fragment, service, port, family, around, found: &found };
         addresses.iter().for_each(|address| writer.inside(*address));
         let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);

@@ -38,7 +38,7 @@ fn on_router(script: &str) -> Result<String> {
 }
 
 /// Makes the switch drop the packets that match, instead of those that it has dropped so far.
-fn drop_packets(matching: &str) -> Result<()> {
+pub fn drop_packets(matching: &str) -> Result<()> {
     let chain = format!("chain ports {{ type filter hook prerouting priority 0; {matching} drop; }}");
     on_router(&format!("nft flush ruleset bridge; nft 'table bridge switch {{ {chain}; }}'")).map(drop)
 }

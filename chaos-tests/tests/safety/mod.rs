@@ -77,7 +77,7 @@ pub fn apply(host: &Host, objects: &[Value]) -> Result<()> {
     run(host, &format!("apply -f {}", manifest(host, objects)?)).map(drop)
 }
 
-fn claim(name: &str) -> Value {
+pub fn claim(name: &str) -> Value {
     let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
     object("v1", "PersistentVolumeClaim", name, json!({ "spec": spec }))
 }

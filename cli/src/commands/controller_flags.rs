@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_controllers::{node_ipam, node_lifecycle::Rates};
+use kontiki_controllers::{failover::Delay, node_ipam, node_lifecycle::Rates};
 use kontiki_node::{files::Pair, server::ControllerOptions};
 
 use super::vpa_flags::VpaFlags;
@@ -20,6 +20,9 @@ pub struct ControllerFlags {
     /// Seconds without a heartbeat after which a node is marked not ready
     #[arg(long, default_value_t = 50, env = "KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS")]
     node_monitor_grace_period_seconds: u64,
+    /// Replace the pods of a node that has been unreachable this long, such as 5s; `never` waits for their tolerations
+    #[arg(long, value_name = "DURATION", default_value = "never", env = "KONTIKI_FAILOVER_AFTER")]
+    failover_after: Delay,
     /// Failed nodes per second and zone whose pods are evicted; 0 disables eviction
     #[arg(long, default_value_t = 0.1, env = "KONTIKI_NODE_EVICTION_RATE")]
     node_eviction_rate: f64,
@@ -40,6 +43,10 @@ pub struct ControllerFlags {
 impl ControllerFlags {
     /// Validates the flags against the cluster's pod CIDRs.
     pub fn options(&self, cluster_cidr: &str, signing_ca: Option<Pair>, vpa: &VpaFlags) -> Result<ControllerOptions> {
+        anyhow::ensure!(
+            self.failover_after.0.is_none() || self.node_eviction_rate > 0.0,
+            "--failover-after has no effect with --node-eviction-rate 0"
+        );
         let masks = node_ipam::Masks { v4: self.node_cidr_mask_size, v6: self.node_cidr_mask_size_ipv6 };
         Ok(ControllerOptions {
             signing_ca,
@@ -47,6 +54,7 @@ impl ControllerFlags {
             legacy_token_clean_up_period: Duration::from_secs(self.legacy_service_account_token_clean_up_period_hours * 3600),
             vertical_autoscaler: vpa.settings()?,
             node_monitor_grace_period: Duration::from_secs(self.node_monitor_grace_period_seconds),
+            failover_after: self.failover_after,
             eviction_rates: Rates {
                 node_eviction_rate: self.node_eviction_rate,
                 secondary_node_eviction_rate: self.secondary_node_eviction_rate,

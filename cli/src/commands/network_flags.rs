@@ -29,6 +29,9 @@ pub struct NetworkFlags {
     /// Run no DNS server, so that the endpoints of the Service kube-system/kube-dns receive the pods' queries
     #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_CLUSTER_DNS")]
     disable_cluster_dns: bool,
+    /// Keep sending traffic to an unreachable node until it is NotReady, and report no node for failover
+    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_FAILURE_DETECTION")]
+    disable_failure_detection: bool,
 }
 
 impl NetworkFlags {
@@ -37,6 +40,7 @@ impl NetworkFlags {
             service_proxy: self.disable_service_proxy,
             network_policy: self.disable_network_policy,
             cluster_dns: self.disable_cluster_dns,
+            failure_detection: self.disable_failure_detection,
         }
     }
 

@@ -61,6 +61,20 @@ pub struct Arguments {
         env = "KONTIKI_ENABLE_PROCESS_RUNTIME"
     )]
     enable_process_runtime: Option<bool>,
+    /// Replace the pods of a node that has been unreachable this long, such as 5s [default: never]
+    #[arg(long, value_name = "DURATION", env = "KONTIKI_FAILOVER_AFTER")]
+    failover_after: Option<kontiki_controllers::failover::Delay>,
+    /// Keep sending traffic to an unreachable node until it is NotReady, as Kubernetes does
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        env = "KONTIKI_DISABLE_FAILURE_DETECTION"
+    )]
+    disable_failure_detection: Option<bool>,
     /// Host port of the API server [default: 6443]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
@@ -131,6 +145,8 @@ fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         runtime: arguments.runtime,
         ip_family: arguments.ip_family.or(file.ip_family),
         offline: arguments.offline,
+        failover_after: arguments.failover_after.map(|delay| delay.to_string()),
+        disable_failure_detection: arguments.disable_failure_detection,
         ..file
     }
 }

@@ -8,7 +8,7 @@
 pub mod health;
 pub mod zones;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -83,6 +83,20 @@ pub struct NodeStatus {
     pub volumes_in_use: Vec<String>,
     /// Volumes that are attached to it.
     pub volumes_attached: Vec<AttachedVolume>,
+    addresses: Vec<Address>,
+    #[serde(rename = "daemonEndpoints", deserialize_with = "kubelet_port")]
+    kubelet_port: u16,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Address {
+    r#type: String,
+    address: String,
+}
+
+fn kubelet_port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    Ok(u16::deserialize(&Value::deserialize(deserializer)?["kubeletEndpoint"]["Port"]).unwrap_or_default())
 }
 
 /// A volume that is attached to a node.
@@ -107,10 +121,17 @@ impl Node {
         self.status.conditions.iter().find(|condition| condition.r#type == kind)
     }
 
+    /// Where its kubelet listens.
+    pub fn kubelet_address(&self) -> Option<SocketAddr> {
+        let internal = self.status.addresses.iter().find(|address| address.r#type == "InternalIP")?;
+        Some(SocketAddr::new(internal.address.parse().ok()?, self.status.kubelet_port))
+    }
+
     /// Whether an operator knows that it is down: it does not answer, and is marked.
     pub fn is_out_of_service(&self) -> bool {
         let unready = self.condition("Ready").is_none_or(|ready| ready.status != "True");
-        unready && self.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
+        (unready || self.condition(crate::failover::CONDITION).is_some())
+            && self.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     }
 }
 

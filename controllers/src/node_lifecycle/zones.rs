@@ -89,10 +89,11 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(nodes: &[Arc<Node>], now: Timestamp) -> Self {
+    fn of(nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) -> Self {
         let mut counts = Self { at: now, ..Self::default() };
         for node in nodes {
-            let is_unready = node.condition("Ready").is_none_or(|ready| ready.status != "True");
+            let is_unready =
+                silent.contains(&node.metadata.name) || node.condition("Ready").is_none_or(|ready| ready.status != "True");
             if is_unready {
                 counts.unready.insert(node.metadata.name.clone());
             }
@@ -127,7 +128,7 @@ impl EvictionLimiter {
     /// Whether pods are driven away from a node that is not ready. Once no node is, they stay on those that were given up before, too.
     pub fn eviction(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Eviction {
         if !self.counts.hold_for(node, now) {
-            self.counts = Counts::of(&all(), now);
+            self.count(&all(), &HashSet::new(), now);
         }
         if self.counts.are_lost() {
             Eviction::Ends
@@ -138,8 +139,13 @@ impl EvictionLimiter {
         }
     }
 
+    /// Counts `nodes` for [`Self::permit`]. The `silent` ones count as not ready, whatever their conditions say.
+    pub fn count(&mut self, nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) {
+        self.counts = Counts::of(nodes, silent, now);
+    }
+
     /// Whether another node of that zone may be given up now.
-    fn permit(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
+    pub fn permit(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
         let name = zone(node);
         let Some(pace) = self.counts.zones.get(&name).copied().unwrap_or_default().pace(rates) else { return false };
         if self.last.get(&name).is_some_and(|last| now.duration_since(*last) < pace) {

@@ -67,6 +67,8 @@ impl KindCluster {
             agents: Some(self.agents),
             max_agents: None,
             process_runtime: None,
+            failover_after: None,
+            disable_failure_detection: None,
             port: self.port,
             runtime: None,
             ip_family: self.ip_family,

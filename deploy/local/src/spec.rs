@@ -255,6 +255,12 @@ pub struct ClusterSpec {
     /// Whether the nodes run plain processes. If it was never given, their settings omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_runtime: Option<bool>,
+    /// The servers' `--failover-after`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_after: Option<String>,
+    /// The agents' `--disable-failure-detection`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disable_failure_detection: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// What runs the containers on its nodes.
@@ -310,6 +316,8 @@ impl ClusterSpec {
             autoscaled: BTreeSet::new(),
             formation: Formation::Join,
             process_runtime: None,
+            failover_after: None,
+            disable_failure_detection: None,
             port,
             runtime: Runtime::default(),
             ip_family: IpFamily::default(),

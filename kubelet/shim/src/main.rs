@@ -20,6 +20,7 @@ mod report;
 mod sandbox;
 mod seccomp;
 mod server;
+mod socket_holder;
 mod status;
 mod users;
 
@@ -46,6 +47,7 @@ fn run() -> anyhow::Result<()> {
         Some("--bind") => return bind::run(&rest),
         Some("--propagate") => return bind::propagate(&rest),
         Some("--make-folder") => return bind::create_directory(&rest),
+        Some("--hold-sockets") => return Ok(socket_holder::run()?),
         _ => {}
     }
     let directory = PathBuf::from(first);

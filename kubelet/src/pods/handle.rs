@@ -1,6 +1,9 @@
 //! A handle through which other parts of the kubelet list pods and terminate them.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
@@ -17,13 +20,15 @@ pub struct Handle {
     pods: Pods,
     /// Pods that must end, by UID.
     ended: Arc<Mutex<HashMap<String, Ended>>>,
+    /// The UIDs of the pods that report not being ready, because the machine is shutting down.
+    withdrawn: Arc<Mutex<HashSet<String>>>,
     changed: Arc<Notify>,
 }
 
 impl Handle {
     /// Rings `changed` when a pod must end.
     pub(super) fn new(pods: Pods, changed: Arc<Notify>) -> Self {
-        Self { pods, ended: Arc::default(), changed }
+        Self { pods, ended: Arc::default(), withdrawn: Arc::default(), changed }
     }
 
     /// Waits until it is known which pods there are.
@@ -45,6 +50,16 @@ impl Handle {
     pub fn end(&self, uid: &str, ended: Ended) {
         self.ended.lock().entry(uid.to_owned()).or_insert(ended);
         self.changed.notify_one();
+    }
+
+    /// Makes a pod report that it is not ready. Its containers keep running.
+    pub fn withdraw(&self, uid: &str) {
+        self.withdrawn.lock().insert(uid.to_owned());
+        self.changed.notify_one();
+    }
+
+    pub(super) fn is_withdrawn(&self, uid: &str) -> bool {
+        self.withdrawn.lock().contains(uid)
     }
 
     /// Whether the API knows that a pod has ended, or no longer knows it.

@@ -42,6 +42,8 @@ use crate::{
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
 const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
+/// How long static pods wait for a server, which has their earlier status and the Services for their environment.
+const STATIC_POD_DELAY: Duration = Duration::from_secs(3);
 
 /// Keeps a worker for each pod.
 pub struct Manager {
@@ -140,18 +142,26 @@ impl Manager {
     pub async fn run(self, cancel: CancellationToken) {
         let mut workers: HashMap<String, Running> = HashMap::new();
         let mut events = self.options.runtime.events();
-        tokio::select! {
-            () = async { tokio::join!(self.pods.synced(), self.services.synced()); } => {}
-            () = cancel.cancelled() => return,
+        let synced = async || tokio::join!(self.pods.synced(), self.services.synced());
+        if cancel.run_until_cancelled(tokio::time::timeout(STATIC_POD_DELAY, synced())).await.is_none() {
+            return;
         }
-        let mut orphan_removal = tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone()));
-        let tiers = qos_cgroups::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
+        // `None` until a server has listed the pods, because each of them would look like an orphan.
+        let mut orphan_removal = None;
         let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         loop {
-            self.assign(&mut workers, &cancel);
+            if orphan_removal.is_none() && self.pods.is_synced() && self.services.is_synced() {
+                orphan_removal =
+                    Some(tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone())));
+                let tiers =
+                    qos_cgroups::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
+                tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
+                self.health.has_pods.send_replace(true);
+            }
+            self.assign(&mut workers, orphan_removal.is_some(), &cancel);
             tokio::select! {
+                _ = synced(), if orphan_removal.is_none() => {}
                 () = self.changed.notified() => {}
                 event = events.recv() => match event {
                     Ok(uid) => if let Some(worker) = workers.get(&uid) { worker.wake.notify_one() },
@@ -166,13 +176,13 @@ impl Manager {
                     let have = |uid: &&String| self.drivers.claims.has(uid);
                     workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
                 }
-                _ = orphan_check.tick() => if orphan_removal.is_finished() {
+                _ = orphan_check.tick() => if orphan_removal.as_ref().is_some_and(|task| task.is_finished()) {
                     // A removal can fail, and a runtime can finish creating a sandbox after the call was cancelled.
                     let mut orphans = self.options.runtime.list_sandboxes().await.unwrap_or_default();
                     orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
                     if !orphans.is_empty() {
                         let (runtime, known) = (Arc::clone(&self.options.runtime), self.pods.list());
-                        orphan_removal = tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await });
+                        orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await }));
                     }
                 },
                 _ = sweep.tick() => {}
@@ -181,15 +191,19 @@ impl Manager {
         }
     }
 
-    /// Gives each worker its pod as it is now, and new pods a worker.
-    fn assign(&self, workers: &mut HashMap<String, Running>, cancel: &CancellationToken) {
-        let pods = self.pods.list();
+    /// Gives each worker its pod as it is now, and new pods a worker. Until `is_synced`, only static pods run.
+    fn assign(&self, workers: &mut HashMap<String, Running>, is_synced: bool, cancel: &CancellationToken) {
+        let mut pods = self.pods.list();
+        pods.retain(|pod| is_synced || model::is_static(pod));
         for pod in &pods {
             let uid = model::uid(pod);
             let ended = self.handle.ended(uid);
             match workers.get(uid) {
                 Some(worker) if !worker.task.is_finished() => {
                     worker.desired.send_if_modified(|desired| update(desired, pod, ended));
+                    if self.handle.is_withdrawn(uid) {
+                        worker.wake.notify_one();
+                    }
                 }
                 Some(worker) if worker.is_done_with(pod) => {}
                 // A file that has changed is another pod of the same name, which waits for the end of the one before.

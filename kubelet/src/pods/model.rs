@@ -116,6 +116,8 @@ impl Ended {
 /// What a worker remembers from look to look.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerState {
+    /// See [`super::Handle::withdraw`].
+    pub is_withdrawn: bool,
     /// Starts that failed, by container; the sandbox's under the empty name.
     pub failures: BTreeMap<String, Failure>,
     /// Which sandboxes have released their addresses.

@@ -60,6 +60,11 @@ impl Pods {
         self.api.synced().await;
     }
 
+    /// Whether [`Self::synced`] would return at once.
+    pub fn is_synced(&self) -> bool {
+        self.statics.borrow().is_some() && self.api.is_synced()
+    }
+
     /// Waits for news.
     pub async fn changed(&self) {
         self.changed.notified().await;

@@ -176,6 +176,7 @@ impl Worker {
         self.read_messages(&pod, &observed);
         let memory = {
             let mut memory = self.memory.lock();
+            memory.is_withdrawn = self.handle.is_withdrawn(model::uid(&pod));
             memory.count_runs(&observed);
             memory.note_ends(&pod, &observed, now);
             memory.note_losses(&pod, &observed, now);

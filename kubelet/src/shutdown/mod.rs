@@ -1,19 +1,24 @@
 //! Graceful node shutdown: terminates pods in order before the machine stops.
 //!
 //! It is triggered by SIGPWR to the agent, which `kontiki node stop` sends. The node reports that it is shutting down and admits
-//! no more pods. Pods are terminated by priority ([`plan`], pure), each with a grace period, and become Failed. A kubelet that
-//! only exits (SIGTERM) terminates no pod.
+//! no more pods. Pods leave their Services and are then terminated by priority ([`plan`], pure), each with a grace period, and become
+//! Failed. Without grace periods they only leave their Services, and start again after the boot. A kubelet that only exits (SIGTERM)
+//! does neither.
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#graceful-node-shutdown>
 
 mod plan;
+mod withdraw;
 
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::events::{EventType, Recorder};
 
-pub use self::plan::{Period, groups, periods, total};
+pub use self::{
+    plan::{Period, groups, periods, total},
+    withdraw::WITHDRAWAL_MAX,
+};
 use crate::{
     Options,
     health::NodeHealth,
@@ -32,16 +37,17 @@ const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.
 /// Ends all pods; returns once they have ended or their time is over.
 pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder: &Recorder) {
     let periods = &options.configuration.shutdown;
-    if periods.is_empty() {
-        return;
-    }
     health.shut_down();
     let (kind, reason) = (EventType::Normal, "Shutdown");
     recorder.event(&node::reference(&options.node_name), kind, reason, "Shutdown manager detected shutdown event");
     if tokio::time::timeout(TELL_DEADLINE, pods.synced()).await.is_err() {
         tracing::warn!("cannot list pods from an API server; shutting down without terminating them gracefully");
     }
+    if periods.is_empty() {
+        withdraw::run(&options.client, pods, pods.active()).await;
+    }
     for group in groups(periods, &pods.active()) {
+        withdraw::run(&options.client, pods, group.pods.iter().map(|(pod, _)| pod).cloned().collect()).await;
         tracing::info!(pods = group.pods.len(), grace = ?group.grace, "terminating pods for node shutdown");
         for (pod, grace) in &group.pods {
             let ended = Ended {

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     index::Index,
-    model::{Service, Slice},
+    model::{Endpoint, Service, Slice},
 };
 
 /// What is asked for.
@@ -149,11 +149,23 @@ impl Zone<'_> {
 
     /// Addresses, host names and slices of a Service's endpoints that are published.
     fn endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
+        self.endpoints_where(service, |_| true)
+    }
+
+    /// Leaves out those on unreachable nodes, unless no other exists. A Service that publishes unready addresses lists members for
+    /// peer discovery, so it keeps them all.
+    fn reachable_endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
+        let keeps_all = service.spec.publish_not_ready_addresses;
+        let reachable = self.endpoints_where(service, |endpoint| keeps_all || !self.index.unreachable().includes(endpoint));
+        if reachable.is_empty() { self.endpoints(service) } else { reachable }
+    }
+
+    fn endpoints_where(&self, service: &Service, keep: impl Fn(&&Endpoint) -> bool) -> Vec<(IpAddr, String, &Slice)> {
         let key = (service.metadata.namespace.clone(), service.metadata.name.clone());
         let mut found = Vec::new();
         for slice in self.index.slices_of(&key) {
             let published = slice.endpoints.iter().filter(|one| one.is_ready() || service.spec.publish_not_ready_addresses);
-            for (endpoint, address) in published.filter_map(|endpoint| Some((endpoint, endpoint.address()?))) {
+            for (endpoint, address) in published.filter(&keep).filter_map(|endpoint| Some((endpoint, endpoint.address()?))) {
                 let made = || address.to_string().replace(['.', ':'], "-");
                 let host = if endpoint.hostname.is_empty() { made() } else { endpoint.hostname.clone() };
                 found.push((address, host, slice.as_ref()));
@@ -167,7 +179,7 @@ impl Zone<'_> {
             return Answer::Found(vec![Record::Cname(service.spec.external_name.trim_end_matches('.').to_lowercase())]);
         }
         let own = service.addresses();
-        let endpoints = if service.is_headless() { self.endpoints(service) } else { Vec::new() };
+        let endpoints = if service.is_headless() { self.reachable_endpoints(service) } else { Vec::new() };
         if own.is_empty() && endpoints.is_empty() {
             return Answer::NoSuchName;
         }
@@ -200,8 +212,11 @@ impl Zone<'_> {
     fn of_port(&self, service: &Service, name: &str, protocol: &str, kind: Kind) -> Answer {
         let matches = |own: &str, own_protocol: &str| own == name && own_protocol.eq_ignore_ascii_case(protocol);
         let named = || service.spec.ports.iter().filter(|port| matches(&port.name, &port.protocol));
-        let of_endpoints =
-            if service.is_headless() { self.ports_of(service, &self.endpoints(service), matches) } else { BTreeSet::new() };
+        let of_endpoints = if service.is_headless() {
+            self.ports_of(service, &self.reachable_endpoints(service), matches)
+        } else {
+            BTreeSet::new()
+        };
         if named().next().is_none() && of_endpoints.is_empty() {
             return Answer::NoSuchName;
         }

@@ -16,10 +16,16 @@ mod response;
 mod routing;
 pub mod server;
 mod settings;
+mod socket_holder;
 mod tcp;
 mod udp;
 
-pub use self::forward::resolvers;
+pub use self::{
+    forward::resolvers,
+    socket_holder::{SocketHolder, release_sockets},
+};
 
 /// The standard port of DNS.
 const PORT: u16 = 53;
+/// How long a stopping server finishes the queries that it has read.
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);

@@ -22,9 +22,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    PORT,
+    PORT, SocketHolder,
     config_map::Loader,
     metrics::{self, Asked},
+    release_sockets,
     resolve::{Reply, Resolver},
     routing::Router,
     settings::ClusterDns,
@@ -41,13 +42,17 @@ use crate::{
 const RETRY: Duration = Duration::from_secs(2);
 /// How often it is seen to that the address is still there.
 const LOOK_PERIOD: Duration = Duration::from_secs(2);
+/// How long queries stay queued while the Services are loading, and how often that is checked.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
+const LOAD_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Answers on this node until `cancel`. A pod on the node's network may have the port: that must not end the node's kubelet,
 /// which alone can end the pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
     if !options.serves_dns {
-        // A server that was killed has left its address. Deleting an absent one fails.
+        release_sockets(&options.dns_sockets.directory).await;
+        // A previous server has left its address. Deleting an absent one fails.
         let _ = set_address("del", address).await;
         return;
     }
@@ -56,16 +61,16 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
     let resolver = Arc::new(Resolver { index, domain: cluster.domain.clone(), server: cluster.address, router });
     let loader = Loader::restore(&resolver.router, cluster, options.dns_state_file.clone());
     tokio::join!(
-        answer(address, Handler { resolver: Arc::clone(&resolver) }, &options.failures, cancel),
+        answer(address, Handler { resolver: Arc::clone(&resolver) }, &options.dns_sockets, &options.failures, cancel),
         cancel.run_until_cancelled(loader.watch(options, cancel)),
     );
 }
 
-async fn answer(address: Ipv4Addr, handler: Handler, failures: &Failures, cancel: &CancellationToken) {
+async fn answer(address: Ipv4Addr, handler: Handler, holder: &SocketHolder, failures: &Failures, cancel: &CancellationToken) {
     let mut told = String::new();
     loop {
-        match failures.record(Part::DnsServer, Server::bind(address, handler.clone()).await) {
-            Ok(server) => return server.serve(failures, cancel.clone()).await,
+        match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await) {
+            Ok(server) => return server.serve(holder, failures, cancel.clone()).await,
             Err(error) if error.to_string() == told => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot start the DNS server, so this node's pods cannot resolve names; retrying");
@@ -95,11 +100,18 @@ struct Handler {
 
 impl Server {
     /// Takes the address on this node, and listens.
-    async fn bind(address: Ipv4Addr, handler: Handler) -> Result<Self, Error> {
+    async fn bind(address: Ipv4Addr, handler: Handler, holder: &SocketHolder) -> Result<Self, Error> {
         let failed = |message: String| Error::Dns { address, message };
         set_address("replace", address).await.map_err(failed)?;
-        let datagrams = UdpSocket::bind((address, PORT)).await.map_err(|error| failed(error.to_string()))?;
-        let streams = TcpListener::bind((address, PORT)).await.map_err(|error| failed(error.to_string()))?;
+        let has_address = |socket: &UdpSocket| socket.local_addr().is_ok_and(|bound| bound.ip() == address);
+        let (datagrams, streams) = match holder.inherit().await.ok().filter(|(datagrams, _)| has_address(datagrams)) {
+            Some(inherited) => inherited,
+            None => {
+                release_sockets(&holder.directory).await;
+                let bound = tokio::try_join!(UdpSocket::bind((address, PORT)), TcpListener::bind((address, PORT)));
+                bound.map_err(|error| failed(error.to_string()))?
+            }
+        };
         let metrics = match TcpListener::bind((address, metrics::PORT)).await {
             Ok(listener) => Some(listener),
             Err(error) => {
@@ -110,20 +122,25 @@ impl Server {
         Ok(Self { datagrams, streams, handler: Arc::new(handler), metrics, address })
     }
 
-    /// Serves until `cancel`, then gives the address back.
-    async fn serve(self, failures: &Failures, cancel: CancellationToken) {
+    /// Serves until `cancel`. The address and the sockets stay for the next agent.
+    async fn serve(self, holder: &SocketHolder, failures: &Failures, cancel: CancellationToken) {
         if let Some(listener) = self.metrics {
             let registry = metrics::registry();
             tokio::spawn(http::serve(listener, move |path| http::metrics(path, &registry), cancel.clone()));
         }
+        let loaded = async {
+            while !self.handler.resolver.index.read().is_complete() {
+                tokio::time::sleep(LOAD_INTERVAL).await;
+            }
+        };
+        cancel.run_until_cancelled(tokio::time::timeout(LOAD_TIMEOUT, loaded)).await;
+        let held = futures::future::OptionFuture::from(holder.hold(&self.datagrams, &self.streams).ok());
         tokio::join!(
+            cancel.run_until_cancelled(held),
             udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
             tcp::serve(self.streams, self.handler, cancel.clone()),
             cancel.run_until_cancelled(keep_address(self.address, LOOK_PERIOD, failures.clone())),
         );
-        if let Err(error) = set_address("del", self.address).await {
-            tracing::debug!(error, "cannot remove the DNS server's address");
-        }
     }
 }
 
@@ -339,7 +356,11 @@ mod tests {
                 cancel.cancel();
             };
             let failures = Failures::default();
-            let both = async { tokio::join!(answer(address, handler(Index::default()), &failures, &cancel), asked) };
+            let directory = tempfile::tempdir().unwrap();
+            let holder = SocketHolder { directory: directory.path().to_owned(), program: &[] };
+            let both = async {
+                tokio::join!(answer(address, handler(crate::index::tests::index(&[], &[])), &holder, &failures, &cancel), asked)
+            };
             tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
         });
     }

@@ -31,7 +31,7 @@ pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, can
             tracing::debug!(%from, ?ended, "DNS connection over TCP ended");
         }
     };
-    connections::serve(listener, CONNECTIONS_MAX, converse, cancel).await;
+    connections::serve(listener, CONNECTIONS_MAX, converse, super::DRAIN_TIMEOUT, cancel).await;
 }
 
 async fn converse(mut stream: TcpStream, from: SocketAddr, handler: &impl RequestHandler) -> io::Result<()> {

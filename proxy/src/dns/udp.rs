@@ -55,8 +55,9 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
             }
             drop(place);
         };
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(answered));
+        tokio::spawn(answered);
     }
+    drop(tokio::time::timeout(super::DRAIN_TIMEOUT, room.acquire_many(QUESTIONS_MAX as u32)).await);
 }
 
 async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler: &impl RequestHandler) -> io::Result<()> {

@@ -13,17 +13,18 @@ mod sets;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use kontiki_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
+use kontiki_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS, ResourceKey};
 use kontiki_client::{
     Client,
     reflector::{Change, Reflector, ReflectorOptions},
 };
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -92,6 +93,7 @@ pub struct Policies {
     /// Those of which its pods have addresses.
     families: BTreeSet<Family>,
     policies: Reflector<Policy>,
+    checkpoints: PathBuf,
     news: Arc<PendingChanges>,
     /// Pods that have an address and run nothing yet: the API does not know their address.
     announced: Mutex<BTreeMap<Key, (Arc<Pod>, Instant)>>,
@@ -108,14 +110,26 @@ impl Policies {
         node: &str,
         node_addresses: &[IpAddr],
         dns: Ipv4Addr,
+        checkpoints: PathBuf,
         cancel: &CancellationToken,
     ) -> Arc<Self> {
         let families = node_addresses.iter().map(Family::of).collect();
         let news = Arc::<PendingChanges>::default();
-        let policies = reflector(client, NETWORK_POLICIES, &news, tell_of_all, cancel);
+        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &news, tell_of_all, cancel);
         let (client, node) = (client.clone(), node.to_owned());
         let (announced, covered) = (Mutex::default(), watch::Sender::default());
-        Arc::new(Self { client, node, dns, families, policies, news, announced, covered })
+        Arc::new(Self { client, node, dns, families, policies, checkpoints, news, announced, covered })
+    }
+
+    /// Whether the policies come from a server. A checkpoint may lack the policy of a new pod.
+    #[must_use]
+    pub fn is_listed(&self) -> bool {
+        self.policies.is_listed()
+    }
+
+    /// Waits until [`Self::is_listed`]. Returns false on a timeout.
+    pub async fn wait_until_listed(&self) -> bool {
+        tokio::time::timeout(ISOLATION_MAX, self.policies.listed()).await.is_ok()
     }
 
     /// Whether any policy is about a pod with these labels. What is not known yet may be.
@@ -161,7 +175,7 @@ impl Policies {
             // A cluster without policies pays for one watch.
             let is_new = policies.is_empty() == around.is_some();
             if is_new {
-                around = if policies.is_empty() { None } else { Some(Reflectors::follow(&self.client, &self.news).await) };
+                around = if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
             }
             changes.pods.extend(self.forget_announced(around.as_ref()));
             let is_whole = is_new || changes.has_everything;
@@ -241,10 +255,14 @@ struct Reflectors {
 
 impl Reflectors {
     /// Returns once both are known.
-    async fn follow(client: &Client, news: &Arc<PendingChanges>) -> Self {
+    async fn follow(Policies { client, news, policies, checkpoints, .. }: &Policies) -> Self {
+        // Checkpoints are not updated while no policy exists, so they only go with policies from a checkpoint.
+        for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
+            drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
+        }
         let cancel = CancellationToken::new();
-        let pods = reflector(client, PODS, news, tell_of_pod, &cancel);
-        let namespaces = reflector(client, NAMESPACES, news, tell_of_all, &cancel);
+        let pods = reflector(client, PODS, checkpoints, news, tell_of_pod, &cancel);
+        let namespaces = reflector(client, NAMESPACES, checkpoints, news, tell_of_all, &cancel);
         tokio::join!(pods.synced(), namespaces.synced());
         Self { pods, namespaces, _until_dropped: cancel.drop_guard() }
     }
@@ -268,16 +286,22 @@ fn is_seen(change: &Change<Pod>) -> bool {
 }
 
 /// Follows a collection, and tells what is news to policies.
-fn reflector<T: DeserializeOwned + Send + Sync + 'static>(
+fn reflector<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static>(
     client: &Client,
-    resource: kontiki_api::resources::ResourceKey,
+    resource: ResourceKey,
+    checkpoints: &Path,
     news: &Arc<PendingChanges>,
     tell: fn(&PendingChanges, &Change<T>),
     cancel: &CancellationToken,
 ) -> Reflector<T> {
     let news = Arc::clone(news);
     let on_change = move |change: &Change<T>| tell(&news, change);
-    Reflector::start(client.clone(), resource, ReflectorOptions::default(), on_change, cancel.clone())
+    let file = checkpoint(checkpoints, resource);
+    Reflector::start_with_checkpoint(client.clone(), resource, ReflectorOptions::default(), file, on_change, cancel.clone())
+}
+
+fn checkpoint(directory: &Path, resource: ResourceKey) -> PathBuf {
+    directory.join(resource.plural).with_extension("json")
 }
 
 /// A family's table, and what is known of the kernel's.

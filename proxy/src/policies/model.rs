@@ -6,7 +6,7 @@ use std::{
 };
 
 use kontiki_api::selector::LabelSelector;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A NetworkPolicy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
     /// Name and namespace.
@@ -25,12 +25,11 @@ pub struct Policy {
 }
 
 /// What a policy allows, and to whom.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PolicySpec {
     /// The pods of its namespace that it is about.
-    #[serde(deserialize_with = "selector")]
-    pub pod_selector: LabelSelector,
+    pub pod_selector: Selector,
     /// `Ingress`, `Egress` or both.
     #[serde(deserialize_with = "list")]
     pub policy_types: Vec<String>,
@@ -43,7 +42,7 @@ pub struct PolicySpec {
 }
 
 /// One rule: any of the peers on any of the ports; none of either means all.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
     /// The other side.
@@ -55,21 +54,19 @@ pub struct Rule {
 }
 
 /// The other side of a connection: pods, or a network.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Peer {
     /// Pods with these labels; all where it is absent.
-    #[serde(deserialize_with = "selector_if_any")]
-    pub pod_selector: Option<LabelSelector>,
+    pub pod_selector: Option<Selector>,
     /// In namespaces with these labels; in the policy's own where it is absent.
-    #[serde(deserialize_with = "selector_if_any")]
-    pub namespace_selector: Option<LabelSelector>,
+    pub namespace_selector: Option<Selector>,
     /// Instead of pods, a network.
     pub ip_block: Option<IpBlock>,
 }
 
 /// A network without some of its parts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IpBlock {
     /// The network, such as `10.0.0.0/8`.
@@ -80,7 +77,7 @@ pub struct IpBlock {
 }
 
 /// Ports of one protocol.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Port {
     /// `TCP`, `UDP` or `SCTP`.
@@ -92,7 +89,7 @@ pub struct Port {
 }
 
 /// A port by its number, or by the name that a pod gives it.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PortName {
     /// The number.
@@ -101,16 +98,33 @@ pub enum PortName {
     Name(String),
 }
 
-fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<LabelSelector, D::Error> {
-    Ok(selector_if_any(deserializer)?.unwrap_or_default())
+/// A parsed label selector. It keeps its JSON for the checkpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Value", into = "Value")]
+pub struct Selector(LabelSelector, Value);
+
+impl From<Value> for Selector {
+    fn from(source: Value) -> Self {
+        Self(if source.is_null() { LabelSelector::default() } else { LabelSelector::from_value(&source) }, source)
+    }
 }
 
-fn selector_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<LabelSelector>, D::Error> {
-    Ok(Option::<Value>::deserialize(deserializer)?.map(|value| LabelSelector::from_value(&value)))
+impl From<Selector> for Value {
+    fn from(selector: Selector) -> Self {
+        selector.1
+    }
+}
+
+impl std::ops::Deref for Selector {
+    type Target = LabelSelector;
+
+    fn deref(&self) -> &LabelSelector {
+        &self.0
+    }
 }
 
 /// A Namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
     /// Name and labels.
@@ -118,7 +132,7 @@ pub struct Namespace {
 }
 
 /// A Pod.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pod {
     /// Name, namespace and labels.
@@ -130,7 +144,7 @@ pub struct Pod {
 }
 
 /// Where a pod runs, and its ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
     /// Its node.
@@ -146,7 +160,7 @@ pub struct PodSpec {
 }
 
 /// A container's ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Container {
     /// Ports that it names.
@@ -155,7 +169,7 @@ pub struct Container {
 }
 
 /// A port that a container names.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ContainerPort {
     /// Its name.
@@ -167,7 +181,7 @@ pub struct ContainerPort {
 }
 
 /// A pod's addresses.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
     /// `Succeeded` and `Failed` pods have an address no longer.
@@ -178,7 +192,7 @@ pub struct PodStatus {
 }
 
 /// One address of a pod.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodIp {
     /// The address.

@@ -236,8 +236,8 @@ impl Writer<'_> {
 
     /// The set of the pods that a peer selects.
     fn pods(&mut self, own: &str, peer: &Peer) -> String {
-        let pods = peer.pod_selector.clone().unwrap_or_default();
-        self.set(match &peer.namespace_selector {
+        let pods = peer.pod_selector.as_deref().cloned().unwrap_or_default();
+        self.set(match peer.namespace_selector.as_deref() {
             Some(namespaces) => Members::Across { namespaces: namespaces.clone(), pods },
             None => Members::Near { namespace: own.to_owned(), pods },
         })

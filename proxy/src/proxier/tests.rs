@@ -10,6 +10,7 @@ use crate::{
 
 fn proxier(index: Index) -> Proxier {
     Proxier {
+        unreachable: watch::channel(Arc::default()).1,
         failures: Failures::default(),
         reserved: Reserved::default(),
         all_node_addresses: watch::channel(Arc::default()).1,

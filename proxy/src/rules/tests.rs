@@ -19,6 +19,7 @@ fn around() -> NodeContext {
     let node = serde_json::from_value(json!({"metadata": {"name": "a"}})).unwrap();
     let node_addresses = vec!["192.168.7.1".parse().unwrap()];
     NodeContext {
+        unreachable: Arc::default(),
         node: Arc::new(node),
         node_addresses,
         pod_cidr: "10.244.0.0/16".into(),

@@ -9,7 +9,7 @@ use super::paths::Paths;
 /// What the kubelet may take beside the pods: it tells of their ends, and at last of its own.
 const MARGIN: Duration = Duration::from_secs(8);
 
-/// Time for the pods of a node and its kubelet; none where pods end with the machine. Settings that cannot be read give
+/// Time for the pods of a node and its kubelet. Settings that cannot be read give
 /// none: a kubelet that has them does not run.
 pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
     let text = fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default();
@@ -17,8 +17,8 @@ pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
 }
 
 fn from_settings(text: &str) -> Duration {
-    let pods = Configuration::parse(text).map(|settings| shutdown::total(&settings.shutdown)).unwrap_or_default();
-    if pods.is_zero() { pods } else { pods + MARGIN }
+    let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else { return Duration::ZERO };
+    shutdown::total(&periods) + shutdown::WITHDRAWAL_MAX * periods.len().max(1) as u32 + MARGIN
 }
 
 #[cfg(test)]
@@ -26,9 +26,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_that_get_no_time_delay_nobody() {
-        assert_eq!(from_settings(""), Duration::ZERO);
+    fn the_grace_period_covers_withdrawing_and_terminating_pods() {
+        assert_eq!(from_settings(""), shutdown::WITHDRAWAL_MAX + MARGIN);
         assert_eq!(from_settings("shutdownGracePeriod: some"), Duration::ZERO);
-        assert_eq!(from_settings("shutdownGracePeriod: 20s"), Duration::from_secs(20) + MARGIN);
+        assert_eq!(from_settings("shutdownGracePeriod: 20s"), Duration::from_secs(20) + 2 * shutdown::WITHDRAWAL_MAX + MARGIN);
     }
 }

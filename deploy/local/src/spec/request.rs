@@ -23,6 +23,10 @@ pub struct Request {
     pub ip_family: Option<IpFamily>,
     /// Off in a new cluster.
     pub offline: Option<bool>,
+    /// `never` in a new cluster.
+    pub failover_after: Option<String>,
+    /// False in a new cluster.
+    pub disable_failure_detection: Option<bool>,
     /// Settings of single nodes, by node name.
     pub extras: Option<BTreeMap<String, Extras>>,
     /// Cluster-wide settings.
@@ -53,6 +57,8 @@ impl Request {
             runtime: self.runtime.unwrap_or(base.runtime),
             ip_family: self.ip_family.unwrap_or(base.ip_family),
             offline: self.offline.unwrap_or(base.offline),
+            failover_after: self.failover_after.or(base.failover_after),
+            disable_failure_detection: self.disable_failure_detection.or(base.disable_failure_detection),
             settings: self.settings.unwrap_or(base.settings),
             extras,
             ..base

@@ -29,7 +29,8 @@ pub(crate) const DNS_CONFIGURATION: &str = "ClusterDNSMisconfigured";
 pub(crate) const RENEWAL: &str = "CertificateRenewalFailing";
 pub(crate) const DISK: &str = "DiskNearlyFull";
 pub(crate) const POD_NETWORK: &str = "PodNetworkFailing";
-const ALL: [&str; 7] = [POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
+pub(crate) const DETECTOR: &str = "FailureDetectorFailing";
+const ALL: [&str; 8] = [DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK];
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often the Node is compared with unchanged failures, and with none. It may have been recreated or restored from a backup.
@@ -92,6 +93,7 @@ impl Reporter {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
             Part::Base(_) | Part::Rejected(_) | Part::Services(_) => (SERVICES, error),
             Part::Policies => (POLICIES, error),
+            Part::Detector => (DETECTOR, error),
             Part::DnsServer => (DNS, error),
             Part::DnsConfiguration => (DNS_CONFIGURATION, error),
         });

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use kontiki_kubelet::runtime::embedded;
+use kontiki_kubelet::{pods::model, runtime::embedded};
 use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies};
 
 /// Makes a pod wait for the rules of the NetworkPolicies that select it, if they are enforced.
@@ -10,7 +10,9 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
     let Some(policies) = policies else { return Arc::new(|_, _| Box::pin(async { true })) };
     Arc::new(move |pod, addresses| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        if !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default()) {
+        // A static pod starts without a server, under the last known policies.
+        let is_known = policies.is_listed() || model::is_static(pod);
+        if is_known && !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default()) {
             return Box::pin(async { true });
         }
         let mut object = serde_json::json!({ "metadata": pod.metadata, "spec": pod.spec });
@@ -19,7 +21,7 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
         let policies = Arc::clone(&policies);
         Box::pin(async move {
             match serde_json::from_value(object) {
-                Ok(pod) => policies.isolate(pod).await,
+                Ok(pod) => (is_known || policies.wait_until_listed().await) && policies.isolate(pod).await,
                 Err(error) => {
                     tracing::warn!(%error, "cannot determine a pod's NetworkPolicies");
                     false

@@ -2,6 +2,7 @@
 
 mod certificate_rotation;
 pub(crate) mod conditions;
+pub(crate) mod detection;
 mod hooks;
 mod options;
 pub(crate) mod ports;
@@ -30,7 +31,7 @@ use kontiki_kubelet::{
     runtime::embedded,
 };
 pub use kontiki_proxy::reserved::Reserved;
-use kontiki_proxy::{failures::Failures, policies::Policies};
+use kontiki_proxy::{dns::SocketHolder, failures::Failures, policies::Policies};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -82,11 +83,25 @@ pub(crate) async fn run_with(
     let configuration = kubelet_configuration(&options)?;
     let client_ca = configuration.client_ca.as_deref().map(read_text).transpose()?;
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
-    let client = Client::new(transport, &client::user_agent("kubelet"));
+    let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
     let (pod_network, health, reserved) = (routes::State::default(), NodeHealth::default(), ports::reserved(&options));
     let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
-    std::fs::create_dir_all(&options.data_dir).with_context(|| format!("create {}", options.data_dir.display()))?;
+    let checkpoints = checkpoint_directory(&options.data_dir);
+    for directory in [&options.data_dir, &options.run_dir, &checkpoints] {
+        std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+    }
     files::restrict(&options.data_dir);
+    files::restrict(&checkpoints);
+    let (failures, unreachable) = (Failures::default(), watch::Sender::default());
+    let detection = detection::Detection {
+        client: client.clone(),
+        transport,
+        pod_network: pod_network.clone(),
+        has_pods: health.has_pods.subscribe(),
+        failures: failures.clone(),
+        unreachable: unreachable.clone(),
+    };
+    detection.start(&options, &cancel)?;
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
     let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
     let runtime = runtime::start(&options, &configuration, hierarchies, &pod_network, recorder).await?;
@@ -96,10 +111,11 @@ pub(crate) async fn run_with(
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
     let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
-    let policies = (!options.disabled.network_policy)
-        .then(|| Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, &cancel));
+    let policies = (!options.disabled.network_policy).then(|| {
+        Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, checkpoints.clone(), &cancel)
+    });
     let annotations = renewal.iter().map(|_| (JOINED_ANNOTATION.to_owned(), "true".to_owned())).collect();
-    let (failures, directories) = (Failures::default(), [options.data_dir.clone(), options.log_dir.clone()]);
+    let directories = [options.data_dir.clone(), options.log_dir.clone()];
     let reporter = conditions::Reporter {
         network: failures.clone(),
         pod_network: pod_network.clone(),
@@ -153,14 +169,17 @@ pub(crate) async fn run_with(
         policies,
         reserved,
         all_node_addresses: pod_network.node_addresses.subscribe(),
+        unreachable: unreachable.subscribe(),
+        checkpoints: checkpoints.clone(),
+        dns_sockets: SocketHolder { directory: options.run_dir, program: options.shim },
         failures,
     };
     if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
         tokio::spawn(range.route_from_node(*address));
     }
     let (name, addresses, flushes) = (options.node_name, options.node_ips, kontiki_proxy::flushes::watch());
-    run_parts(kubelet, proxy, routes::Options { client, name, addresses, programs_routes, flushes, state: pod_network }, cancel)
-        .await
+    let routes = routes::Options { client, name, addresses, programs_routes, flushes, checkpoints, state: pod_network };
+    run_parts(kubelet, proxy, routes, cancel).await
 }
 
 async fn run_parts(
@@ -197,6 +216,11 @@ async fn run_parts(
 #[must_use]
 pub fn image_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("images")
+}
+
+/// Holds the last known Services, policies and Nodes, from which an agent starts if no server responds.
+pub(crate) fn checkpoint_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("checkpoints")
 }
 
 /// Checks what can be checked of the options without starting anything.

@@ -22,6 +22,8 @@ pub struct Disabled {
     pub network_policy: bool,
     /// The node's DNS server.
     pub cluster_dns: bool,
+    /// Acting on the failure detector's verdicts. It still checks the pod network.
+    pub failure_detection: bool,
 }
 
 /// Configuration of an agent.

@@ -146,7 +146,7 @@ fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
     routes.iter().filter_map(command).map(|line| words(&line)).collect()
 }
 
-/// A node releases the DNS address and the VIP when it stops, but not when it is killed.
+/// A node keeps the DNS address when it stops, and the VIP when it is killed.
 fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
     let mut commands = Vec::new();
     for Link { ifname, addr_info } in links {

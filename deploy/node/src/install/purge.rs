@@ -17,7 +17,8 @@ use crate::cluster::protocol::Role;
 
 /// The lock file also marks a directory as a server's.
 pub(super) const LOCK: &str = "node.lock";
-const AGENT_ENTRIES: [&str; 9] = ["cni", "containers", "images", "kubelet", "pki", "dns.json", "node.json", "node-secret", LOCK];
+const AGENT_ENTRIES: [&str; 10] =
+    ["checkpoints", "cni", "containers", "images", "kubelet", "pki", "dns.json", "node.json", "node-secret", LOCK];
 const STORE_ENTRIES: [&str; 6] = ["beginning", "identity", "identity.new", "log", "logging", "state"];
 
 /// Returns the data directories that still hold something else.

@@ -26,7 +26,7 @@ use super::{
     purge, read_optional, remove_if_empty, service, unit,
 };
 use crate::{
-    agent::HEALTH_PORT,
+    agent::{HEALTH_PORT, detection},
     cluster::{protocol::Role, state::State},
 };
 
@@ -121,12 +121,13 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
         cluster_dns: settings.and_then(|settings| settings.cluster_dns().ok()),
         vip: settings.and_then(|settings| settings.vip),
     };
+    kontiki_proxy::dns::release_sockets(&layout.run_dir).await;
     network::remove(&owned).await?;
     mounts::unmount_node(layout)?;
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
     // The sandboxes go last: without them, a repeated attempt would skip this function.
-    files.extend([layout.run_dir.join("program"), sandboxes]);
+    files.extend([layout.run_dir.join(detection::STATE_FILE), layout.run_dir.join("program"), sandboxes]);
     mounts::remove_all(&files)?;
     remove_if_empty(&layout.run_dir);
     Ok(())

@@ -6,7 +6,9 @@ use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use kontiki_apiserver::{component::Component, service::Handle};
 use kontiki_client::Client;
-use kontiki_controllers::{certificates::Signer, node_ipam::Network, node_lifecycle::Rates, vertical_autoscaler};
+use kontiki_controllers::{
+    certificates::Signer, failover::Delay, node_ipam::Network, node_lifecycle::Rates, vertical_autoscaler,
+};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +36,8 @@ pub struct ControllerOptions {
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
     pub eviction_rates: Rates,
+    /// When the pods of an unreachable node are replaced, unless an annotation says otherwise.
+    pub failover_after: Delay,
 }
 
 impl ControllerOptions {
@@ -66,6 +70,7 @@ impl Controllers {
             vertical_autoscaler: self.options.vertical_autoscaler,
             node_monitor_grace_period: self.options.node_monitor_grace_period,
             eviction_rates: self.options.eviction_rates,
+            failover_after: self.options.failover_after,
         }
     }
 }

@@ -6,9 +6,9 @@
 mod kernel;
 mod mode;
 mod plan;
-mod probe;
+pub mod probe;
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
 use kontiki_api::resources::{CONFIG_MAPS, NODES};
@@ -64,6 +64,10 @@ pub struct State {
     pub node_addresses: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// Why pod traffic to some node does not work as configured.
     pub failure: watch::Sender<Option<String>>,
+    /// What the failure detector probes.
+    pub targets: watch::Sender<Option<probe::Targets>>,
+    /// The failure detector sends its results here.
+    pub outcome: watch::Sender<probe::Outcome>,
 }
 
 /// The inputs of [`run`].
@@ -78,12 +82,14 @@ pub struct Options {
     pub programs_routes: bool,
     /// Changes when nftables rules may have been flushed.
     pub flushes: watch::Receiver<()>,
+    /// The directory for checkpoints, which are used while no server responds.
+    pub checkpoints: PathBuf,
     /// Receives the results.
     pub state: State,
 }
 
 /// Wakes the receivers only if the value differs, and returns whether it does.
-fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+pub fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
     sender.send_if_modified(|current| std::mem::replace(current, value) != *current)
 }
 
@@ -100,9 +106,8 @@ fn notify_on_change<T: PartialEq>(changed: &Arc<Notify>) -> impl Fn(&Change<T>) 
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection().context("open netlink")?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    let (targets, (outcome_sender, outcome)) = (watch::Sender::default(), watch::channel(probe::Outcome::default()));
-    let _probes = AbortOnDropHandle::new(tokio::spawn(probe::run(targets.subscribe(), outcome_sender)));
-    let router = Router { options, kernel: Kernel::new(handle.clone()), handle, targets, outcome };
+    let outcome = options.state.outcome.subscribe();
+    let router = Router { options, kernel: Kernel::new(handle.clone()), handle, outcome, is_listed: false };
     cancel.run_until_cancelled(Box::pin(router.run(&cancel))).await;
     Ok(())
 }
@@ -128,7 +133,8 @@ struct Router {
     options: Options,
     handle: Handle,
     kernel: Kernel,
-    targets: watch::Sender<probe::Targets>,
+    /// False while the Nodes or the setting come from a checkpoint.
+    is_listed: bool,
     outcome: watch::Receiver<probe::Outcome>,
 }
 
@@ -138,12 +144,28 @@ impl Router {
         let all = ReflectorOptions::default();
         let one =
             ReflectorOptions { namespace: namespace.to_owned(), field_selector: format!("metadata.name={name}"), ..all.clone() };
-        let nodes = Reflector::<Node>::start(client.clone(), NODES, all, notify_on_change(&changed), cancel.clone());
-        let setting = Reflector::<Value>::start(client.clone(), CONFIG_MAPS, one, notify_on_change(&changed), cancel.clone());
+        let file = |name| self.options.checkpoints.join(name);
+        let nodes = Reflector::<Node>::start_with_checkpoint(
+            client.clone(),
+            NODES,
+            all,
+            file("nodes.json"),
+            notify_on_change(&changed),
+            cancel.clone(),
+        );
+        let setting = Reflector::<Value>::start_with_checkpoint(
+            client.clone(),
+            CONFIG_MAPS,
+            one,
+            file("pod-network.json"),
+            notify_on_change(&changed),
+            cancel.clone(),
+        );
         // Running pods need it even while no server responds. The loop reports a failure.
         drop(self.enable_forwarding());
         tokio::join!(nodes.synced(), wait_for_setting(client, &setting));
         loop {
+            self.is_listed = nodes.is_listed() && setting.is_listed() == setting.is_synced();
             let parse = |map: Arc<Value>| map["data"][MODE_KEY].as_str().unwrap_or_default().parse::<Mode>();
             let mode = setting.get(namespace, name).map(parse).transpose();
             let synced = self.sync(&nodes.list(), mode.clone().ok().flatten()).await;
@@ -151,17 +173,22 @@ impl Router {
                 .map_err(|error| anyhow!("ConfigMap {namespace}/{name}: {MODE_KEY}: {error}; correct it"))
                 .and(self.enable_forwarding())
                 .and(synced);
-            let failure = result.err().map(|error| format!("{error:#}")).or_else(|| self.outcome.borrow().failure.clone());
+            let failure = result.err().map(|error| format!("{error:#}")).or_else(|| self.failed_path());
             if publish(&self.options.state.failure, failure.clone()) && failure.is_some() {
                 tracing::warn!(failure, "the pod network is failing");
             }
             tokio::select! {
                 () = changed.notified() => {}
+                () = nodes.listed(), if !nodes.is_listed() => {}
                 Ok(()) = self.outcome.changed() => {}
                 Ok(()) = self.options.flushes.changed() => self.kernel.check_guard().await,
                 () = tokio::time::sleep(INTERVAL) => {}
             }
         }
+    }
+
+    fn failed_path(&self) -> Option<String> {
+        self.options.state.targets.borrow().as_ref()?.describe_failure(&self.options.name, &self.outcome.borrow())
     }
 
     /// A reload of the host's sysctl files may disable it again.
@@ -177,6 +204,9 @@ impl Router {
         let Some((own, ranges)) = own.filter(|(_, ranges)| !ranges.is_empty()) else { return Ok(()) };
         if !self.options.programs_routes {
             publish(&state.ranges, ranges);
+            let peers = nodes.iter().filter(|node| node.name() != own.name());
+            let peers = peers.filter_map(|node| Some((&**node, node.addresses("InternalIP").find(IpAddr::is_ipv4)?, None)));
+            publish(&state.targets, probe::Targets::new(addresses[0], peers, None));
             self.announce(own, None).await;
             if setting == Some(Mode::Wireguard) {
                 bail!("--pod-network wireguard has no effect on a node whose routes Kontiki does not program; see --pod-routes");
@@ -206,12 +236,13 @@ impl Router {
         });
         let routed = if may_route { self.route(&ranges, &peers, setting).await } else { Ok(()) };
         publish(&state.mtu, Some(pod_mtu(&self.kernel)));
+        self.select_probes(ranges[0], &peers, pod_mtu(&self.kernel));
         if opened.is_ok() || may_route {
-            let (mode, echo) = (if opened.is_ok() { setting } else { own.mode() }, self.outcome.borrow().echo);
+            let mode = if opened.is_ok() { setting } else { own.mode() };
+            let echo = self.outcome.borrow().echo.unwrap_or_else(|| own.announcement().is_some_and(|announced| announced.echo));
             let public_key = self.kernel.public_key().or_else(|| own.announcement()?.public_key.clone());
             self.announce(own, Some(&Announcement { mode, mtu: link_mtu, public_key, echo })).await;
         }
-        self.select_probes(ranges[0], &peers, pod_mtu(&self.kernel));
         updated.and(opened).and(routed)?;
         // A peer that announces anything reports its own failure.
         match peers.iter().find(|peer| setting == Mode::Wireguard && peer.node.is_ready() && peer.node.announcement().is_none()) {
@@ -240,7 +271,7 @@ impl Router {
 
     /// A failure is retried by the next sync, and the kubelet reports an unreachable API.
     async fn announce(&self, own: &Node, announcement: Option<&Announcement>) {
-        if own.announcement() != announcement {
+        if self.is_listed && own.announcement() != announcement {
             let text = announcement.map(|announcement| json!(announcement).to_string());
             let patch = Patch::Merge(json!({ "metadata": { "annotations": { plan::ANNOTATION: text } } }));
             drop(tokio::time::timeout(INTERVAL, self.options.client.patch::<Value>(NODES, "", own.name(), None, patch)).await);
@@ -248,12 +279,11 @@ impl Router {
     }
 
     fn select_probes(&self, own: PodRange, peers: &[Peer<'_>], mtu: u32) {
-        let path = |peer: &Peer<'_>| {
-            let (range, mut nodes) = (peer.routes[0].0.network(), [self.options.name.clone(), peer.node.name().to_owned()]);
-            nodes.sort();
-            probe::Path { destination: range.0, nodes, tunnel: self.kernel.tunnel_to(range), mtu: mtu as usize }
-        };
-        self.targets
-            .send_replace(Some((own.network().0, probe::select(&self.options.name, peers).into_iter().map(path).collect())));
+        let responding = peers.iter().filter(|peer| peer.node.announcement().is_some_and(|announced| announced.echo));
+        let targets = responding.map(|peer| {
+            let range = peer.routes[0].0.network();
+            (peer.node, range.0, self.kernel.tunnel_to(range))
+        });
+        publish(&self.options.state.targets, probe::Targets::new(own.network().0, targets, Some(mtu)));
     }
 }

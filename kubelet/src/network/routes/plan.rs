@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::json;
 
 use super::Mode;
 use crate::{network::addresses::PodRange, node::own::Condition};
@@ -29,7 +30,7 @@ pub struct Announcement {
 }
 
 /// The fields of a Node that routing depends on.
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
     metadata: Metadata,
@@ -37,36 +38,36 @@ pub struct Node {
     status: Status,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Metadata {
     name: String,
     annotations: Annotations,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Annotations {
-    #[serde(rename = "kontiki.io/pod-network", deserialize_with = "parse_announcement")]
+    #[serde(rename = "kontiki.io/pod-network", deserialize_with = "parse_announcement", serialize_with = "write_announcement")]
     announcement: Option<Announcement>,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Spec {
     #[serde(rename = "podCIDRs")]
     pod_cidrs: Vec<String>,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Status {
     addresses: Vec<Address>,
-    #[serde(rename = "conditions", deserialize_with = "parse_readiness")]
+    #[serde(rename = "conditions", deserialize_with = "parse_readiness", serialize_with = "write_readiness")]
     is_ready: bool,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Address {
     #[serde(rename = "type")]
@@ -80,6 +81,14 @@ fn parse_announcement<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Opti
 
 fn parse_readiness<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(Vec::<Condition>::deserialize(deserializer)?.iter().any(|one| one.kind == "Ready" && one.status == "True"))
+}
+
+fn write_announcement<S: Serializer>(announcement: &Option<Announcement>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&json!(announcement))
+}
+
+fn write_readiness<S: Serializer>(is_ready: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(is_ready.then(|| json!({ "type": "Ready", "status": "True" })))
 }
 
 impl Node {

@@ -73,6 +73,7 @@ impl Input<'_> {
         let ready = match phase {
             "Succeeded" => Err(("PodCompleted", String::new())),
             "Failed" => Err(("PodFailed", String::new())),
+            _ if self.memory.is_withdrawn => Err(("NodeShutdown", "the node is shutting down".to_owned())),
             _ if unready.is_empty() => Ok(()),
             _ => Err(("ContainersNotReady", format!("containers with unready status: {}", names(unready)))),
         };

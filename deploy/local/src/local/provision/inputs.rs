@@ -22,6 +22,11 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
     crate::local::restore::check_finished(paths)?;
     let mut spec = request.complete(paths.name(), stored.as_ref());
     spec.validate()?;
+    let fails_over = spec.failover_after.as_ref().is_some_and(|delay| delay != "never");
+    ensure!(
+        !fails_over || spec.disable_failure_detection != Some(true),
+        "--failover-after has no effect with --disable-failure-detection"
+    );
     match stored {
         Some(stored) => {
             check_existing(paths, &stored, &spec)?;
@@ -81,8 +86,14 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
             "cluster {name} is running without --max-agents: to add that, stop it with `kontiki down --keep-data --name {name}`"
         );
     }
-    let switches =
-        |spec: &ClusterSpec| [("offline", spec.offline), ("enable-process-runtime", spec.process_runtime == Some(true))];
+    let switches = |spec: &ClusterSpec| {
+        [
+            ("offline", spec.offline.to_string()),
+            ("enable-process-runtime", spec.process_runtime.unwrap_or(false).to_string()),
+            ("disable-failure-detection", spec.disable_failure_detection.unwrap_or(false).to_string()),
+            ("failover-after", spec.failover_after.as_deref().unwrap_or("never").to_owned()),
+        ]
+    };
     let changed = switches(stored).into_iter().zip(switches(requested)).find(|(stored, requested)| stored != requested);
     if let Some(((flag, value), _)) = changed {
         ensure!(

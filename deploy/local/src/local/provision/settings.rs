@@ -56,6 +56,9 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if let Some(socket) = paths.handover(&node.name) {
         settings["handover-socket"] = json!(socket);
     }
+    if let Some(delay) = &spec.failover_after {
+        settings["failover-after"] = json!(delay);
+    }
     if spec.max_agents.is_some() {
         settings["autoscaler-socket"] = json!(paths.autoscaler_socket(&node.name));
     }
@@ -118,6 +121,9 @@ fn network(spec: &ClusterSpec) -> Value {
         if is_set {
             flags[flag] = json!(true);
         }
+    }
+    if let Some(is_disabled) = spec.disable_failure_detection {
+        flags["disable-failure-detection"] = json!(is_disabled);
     }
     flags
 }

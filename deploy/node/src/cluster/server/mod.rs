@@ -45,6 +45,8 @@ use crate::{agent, client, server};
 
 /// How long a server's agent waits for the API before it starts anyway.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
+/// The same for an agent that can start from its checkpoints.
+const RESTART_WAIT: Duration = Duration::from_millis(250);
 /// The longest lifetime of a leaf certificate, and the default.
 pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -278,8 +280,9 @@ async fn run_agent(
     let (reserved, server) = (&mut agent.options.reserved, &running.server);
     reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
     reserved.ports.extend([("TCP", server.options.store_client_port), ("TCP", server.options.store_peer_port)]);
-    // Without a quorum the API never finishes bootstrapping, and the pods here still need their kubelet.
-    drop(tokio::time::timeout(BOOTSTRAP_WAIT, cancel.run_until_cancelled(api.bootstrapped())).await);
+    // Without a quorum the API never finishes bootstrapping. After a restart, DNS queries are waiting for the agent.
+    let wait = if agent::checkpoint_directory(&agent.options.data_dir).exists() { RESTART_WAIT } else { BOOTSTRAP_WAIT };
+    drop(tokio::time::timeout(wait, cancel.run_until_cancelled(api.bootstrapped())).await);
     if let Err(error) = agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops).await {
         running.report("run the agent", vec![format!("its agent has stopped, and starts again with the server: {error:#}")]);
         cancel.cancelled().await;

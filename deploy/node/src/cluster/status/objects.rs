@@ -122,7 +122,18 @@ impl Object {
     }
 
     pub fn is_ready(&self) -> bool {
-        self.condition("Ready", "True").is_some()
+        self.condition("Ready", "True").is_some() && !self.is_unreachable()
+    }
+
+    /// Whether a node is lost. It may still have the Ready condition.
+    pub fn is_unreachable(&self) -> bool {
+        self.condition(kontiki_controllers::failover::CONDITION, "True").is_some()
+    }
+
+    /// Whether a pod must not run twice, so that it waits for proof that its node is off.
+    pub fn is_stateful(&self) -> bool {
+        self.controller().is_some_and(|owner| owner.kind == "StatefulSet")
+            || self.spec.volumes.iter().any(|volume| !volume.persistent_volume_claim.is_null())
     }
 
     pub fn controller(&self) -> Option<&Owner> {

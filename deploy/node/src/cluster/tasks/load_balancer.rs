@@ -127,7 +127,8 @@ fn plan(
     mut nodes: Vec<(ObjectKey, Arc<Node>)>,
     reserved: &[(&str, u16)],
 ) -> Vec<(ObjectKey, Outcome)> {
-    let is_ready = |node: &Node| node.status.conditions.iter().any(|entry| entry.r#type == "Ready" && entry.status == "True");
+    let is = |node: &Node, kind| node.status.conditions.iter().any(|entry| entry.r#type == kind && entry.status == "True");
+    let is_ready = |node: &Node| is(node, "Ready") && !is(node, kontiki_controllers::failover::CONDITION);
     nodes.retain(|(_, node)| is_ready(node) && !node.metadata.labels.contains_key(EXCLUDE_LABEL));
     nodes.sort_by(|one, other| one.0.cmp(&other.0));
     let addresses: Vec<IpAddr> = nodes.iter().take(NODES_MAX).flat_map(|(_, node)| node.addresses()).collect();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
+use kontiki_controllers::node_lifecycle::OUT_OF_SERVICE;
 
 use super::{Diagnosis, Object, abbreviate};
 use crate::{
@@ -15,7 +16,8 @@ const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
 const DRAIN: &str =
     "fix the cause, which the node notices by itself; until then `kontiki drain NODE --ignore-daemonsets` moves its pods";
 /// The conditions that are a problem when they are true: type, description and remedy.
-const CONDITIONS: [(&str, &str, &str); 8] = [
+const CONDITIONS: [(&str, &str, &str); 9] = [
+    (conditions::DETECTOR, "the node cannot detect failed nodes", "stop the program that has the port"),
     (
         "MemoryPressure",
         "MemoryPressure",
@@ -36,7 +38,11 @@ const CONDITIONS: [(&str, &str, &str); 8] = [
 
 /// Whether the cluster autoscaler is removing the node.
 fn is_leaving(node: &Object) -> bool {
-    node.spec.taints.iter().any(|taint| taint["key"] == kontiki_autoscaler::TO_BE_DELETED)
+    has_taint(node, kontiki_autoscaler::TO_BE_DELETED)
+}
+
+fn has_taint(node: &Object, key: &str) -> bool {
+    node.spec.taints.iter().any(|taint| taint["key"] == key)
 }
 
 impl<'a> Diagnosis<'a> {
@@ -58,19 +64,35 @@ impl<'a> Diagnosis<'a> {
                 self.add(kind, format!("{}: {description}: {message}", abbreviate(&names)), remedy.replace("NODE", names[0]));
             }
         }
+        for name in nodes.iter().filter(|node| has_taint(node, OUT_OF_SERVICE)).map(|node| &node.metadata.name) {
+            self.add(
+                "NodeOutOfService",
+                format!("{name} is running but marked out of service"),
+                format!("`kontiki node out-of-service {name} --undo`"),
+            );
+        }
         for name in nodes.iter().filter(|node| node.spec.unschedulable).map(|node| &node.metadata.name) {
             self.add("NodeCordoned", format!("{name} is cordoned"), format!("`kontiki uncordon {name}`"));
         }
     }
 
     /// Reports a machine that is down, with the pods that wait for it.
-    pub(super) fn add_down(&mut self, kind: &'static str, name: &'a str, message: &str, remedy: String) {
+    pub(super) fn add_down(&mut self, kind: &'static str, name: &'a str, message: &str, mut remedy: String) {
         // A server's process may be down while its kubelet works.
         let is_ready =
             kind == "ServerDown" && self.observed.nodes().iter().any(|node| node.metadata.name == name && node.is_ready());
         let belongs_to_node = |pod: &Object| pod.controller().is_some_and(|owner| ["DaemonSet", "Node"].contains(&&*owner.kind));
         let is_stuck = |pod: &&Object| !is_ready && pod.spec.node_name == name && !pod.has_terminated() && !belongs_to_node(pod);
-        let stuck: Vec<String> = self.observed.pods().iter().filter(is_stuck).map(Object::key).collect();
+        let (stateful, mut others): (Vec<_>, Vec<_>) =
+            self.observed.pods().iter().filter(is_stuck).partition(|pod| pod.is_stateful());
+        // These have been replaced.
+        others.retain(|pod| {
+            pod.metadata.deletion_timestamp.is_none() || pod.controller().is_none_or(|owner| owner.kind != "ReplicaSet")
+        });
+        if !stateful.is_empty() {
+            remedy += &format!("; once the machine is certainly off, `kontiki node out-of-service {name}` releases its pods");
+        }
+        let stuck: Vec<String> = stateful.into_iter().chain(others).map(Object::key).collect();
         let pods = if stuck.is_empty() { String::new() } else { format!(", and pods are stuck on it ({})", abbreviate(&stuck)) };
         self.down.insert(name);
         self.add(kind, format!("{message}{pods}"), remedy);
@@ -98,7 +120,8 @@ impl<'a> Diagnosis<'a> {
                 _ => self.revive(name, "delete node"),
             };
             if !self.down.contains(name) {
-                self.add_down("NodeDown", name, &format!("node {name} is not Ready{}", cause.unwrap_or_default()), remedy);
+                let state = if node.condition("Ready", "True").is_some() { "is unreachable" } else { "is not Ready" };
+                self.add_down("NodeDown", name, &format!("node {name} {state}{}", cause.unwrap_or_default()), remedy);
             }
         }
         let expected = observed.host.iter().filter(|_| observed.objects.is_some()).flat_map(|host| &host.nodes);

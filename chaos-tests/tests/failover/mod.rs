@@ -1,0 +1,180 @@
+//! Node failures on joined machines. Nodes stay Ready for an hour without a heartbeat, so Kubernetes' own timeouts explain no result.
+
+mod alone;
+mod pods;
+mod traffic;
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{Read, Write},
+    net::TcpStream,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    host::Host,
+    machine::Machine,
+    suites::{self, Case},
+};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use crate::{
+    machines::{init, wait_healthy},
+    safety::{apply, connect, contains, import, object, run, workload},
+    wait,
+};
+
+/// The Service `web`.
+const WEB: &str = "10.96.0.80:80";
+/// Serves the node's name over HTTP. Its UDP port is closed.
+const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
+/// After this, a request that is expected to be lost has failed.
+const SHORT: Duration = Duration::from_secs(1);
+
+pub fn cases() -> Vec<Case> {
+    suites::from_modules(&[("alone", alone::TESTS), ("pods", pods::TESTS), ("traffic", traffic::TESTS)])
+}
+
+/// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. The first ones are servers.
+struct Fleet<'a> {
+    host: &'a Host,
+    machines: Vec<Machine<'a>>,
+    commands: Vec<String>,
+}
+
+impl<'a> Fleet<'a> {
+    /// Returns once each node has had a response from all others.
+    fn start(host: &'a Host, (servers, flags): (u8, &str), (agents, agent_flags): (u8, &str)) -> Result<Self> {
+        let flags = format!("--node-monitor-grace-period-seconds 3600 {flags}");
+        let machines = (0..servers + agents).map(|number| Machine::new(host, &format!("m{number}"), 10 + number));
+        let mut machines = machines.collect::<Result<Vec<_>>>()?;
+        let (server, agent) = init(&mut machines[0], &flags)?;
+        let mut commands = vec![format!("server --cluster-init {flags}")];
+        commands.resize(servers.into(), format!("{server} {flags}"));
+        commands.resize(machines.len(), format!("{agent} {agent_flags}"));
+        machines.iter_mut().zip(&commands).skip(1).try_for_each(|(machine, command)| machine.start(command))?;
+        let nodes = &machines[if flags.contains("--disable-agent") { servers.into() } else { 0 }..];
+        wait_healthy(&machines[0], servers.into(), nodes.len())?;
+        connect(host, &machines[0])?;
+        for node in nodes {
+            import(host, node)?;
+            wait("the node knows its peers", || {
+                let state: Value = serde_json::from_str(&node.shell("cat /run/kontiki/detector.json")?)?;
+                ensure!(state["verified"].as_array().map(Vec::len) == Some(nodes.len() - 1), "{state}");
+                Ok(())
+            })?;
+        }
+        Ok(Self { host, machines, commands })
+    }
+
+    /// Starts a [`web_pod`] on each of these machines, behind [`WEB`].
+    fn serve(&self, machines: &[usize]) -> Result<()> {
+        let mut objects: Vec<_> = machines.iter().map(|machine| web_pod(&format!("m{machine}"))).collect();
+        let ports = json!([{ "name": "tcp", "port": 80, "nodePort": 30080 }, { "name": "udp", "port": 80, "protocol": "UDP" }]);
+        objects.push(service("web", json!({ "type": "LoadBalancer", "clusterIP": "10.96.0.80", "ports": ports })));
+        wait("the pods are created", || apply(self.host, &objects))?;
+        run(self.host, "wait --for=condition=Ready pods --all --timeout=2m").map(drop)
+    }
+
+    fn restart(&mut self, machine: usize, signal: Signal) -> Result<()> {
+        self.machines[machine].stop(signal)?;
+        self.machines[machine].start(&self.commands[machine])
+    }
+
+    fn power_on(&mut self, machine: usize) -> Result<()> {
+        self.machines[machine].boot()?;
+        self.machines[machine].start(&self.commands[machine])
+    }
+
+    /// Waits until a series of requests all succeed, and reach exactly the pods of these machines.
+    fn wait_for_backends(&self, client: usize, address: &str, expected: &[usize]) -> Result<()> {
+        let expected: BTreeSet<_> = expected.iter().map(|machine| format!("m{machine}")).collect();
+        inside(&self.machines[client].network()?, || {
+            wait(&format!("{address} leads from m{client} to {expected:?}"), || {
+                let reached = (0..40).map(|_| get(address, SHORT)).collect::<Result<BTreeSet<_>>>()?;
+                ensure!(reached == expected, "it leads to {reached:?}");
+                Ok(())
+            })
+        })
+    }
+
+    fn wait_unreachable(&self, machine: usize) -> Result<()> {
+        wait("the Node is marked", || contains(&self.condition(machine, "Unreachable")?, "True"))?;
+        contains(&self.condition(machine, "Ready")?, "True")
+    }
+
+    fn condition(&self, machine: usize, kind: &str) -> Result<String> {
+        run(self.host, &format!("get node m{machine} -o jsonpath={{.status.conditions[?(@.type==\"{kind}\")].status}}"))
+    }
+}
+
+/// A pod that has its node's name.
+fn web_pod(node: &str) -> Value {
+    let mut pod = workload("Pod", "web", &json!({}))["spec"]["template"].take();
+    (pod["metadata"]["labels"]["node"], pod["spec"]["nodeName"]) = (node.into(), node.into());
+    pod["spec"]["containers"][0]["command"] = json!(["sh", "-c", SERVE.replace("$NODE", node)]);
+    object("v1", "Pod", node, pod)
+}
+
+fn service(name: &str, mut spec: Value) -> Value {
+    spec["selector"]["app"] = "web".into();
+    if spec["ports"].is_null() {
+        spec["ports"] = json!([{ "port": 80 }]);
+    }
+    object("v1", "Service", name, json!({ "spec": spec }))
+}
+
+/// Runs a function in a machine's network namespace.
+fn inside<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let enter = || {
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(enter).join()).ok().context("the client panicked")?
+}
+
+/// Repeats `request` in a machine's network namespace while `disturb` runs. Every request must succeed.
+fn without_failures(network: &File, request: fn() -> Result<()>, disturb: impl FnOnce() -> Result<()>) -> Result<()> {
+    const REQUESTS_MAX: usize = 20_000;
+    const INTERVAL: Duration = Duration::from_millis(10);
+    let is_done = AtomicBool::new(false);
+    let load = || {
+        let mut requests = (0..REQUESTS_MAX).take_while(|_| !is_done.load(Ordering::Relaxed));
+        requests.try_for_each(|_| request().map(|()| std::thread::sleep(INTERVAL)))
+    };
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| inside(network, load));
+        let disturbed = disturb();
+        is_done.store(true, Ordering::Relaxed);
+        disturbed.and(client.join().ok().context("the client panicked")?.context("a request failed"))
+    })
+}
+
+/// Returns the name of the node that responds.
+fn get(address: &str, timeout: Duration) -> Result<String> {
+    exchange(TcpStream::connect_timeout(&address.parse()?, timeout)?, timeout)
+}
+
+fn exchange(mut stream: TcpStream, timeout: Duration) -> Result<String> {
+    let mut response = String::new();
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    Ok(response.lines().last().context("the response is empty")?.to_owned())
+}
+
+/// Sends one query for a Service's addresses, without a retry, and checks their number.
+fn resolve(service: &str, expected: u8) -> Result<()> {
+    let name = [&[service.len() as u8], service.as_bytes(), b"\x07default\x03svc\x07cluster\x05local\0"].concat();
+    let (socket, mut header) = (std::net::UdpSocket::bind("0.0.0.0:0")?, [0; 12]);
+    socket.set_read_timeout(Some(kontiki_chaos_tests::host::DEADLINE))?;
+    socket.connect("10.96.0.10:53")?;
+    socket.send(&[&[0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], &name[..], &[0, 1, 0, 1]].concat())?;
+    socket.recv(&mut header)?;
+    ensure!(header[7] == expected, "{service} has {} addresses, with response code {}", header[7], header[3] & 0xf);
+    Ok(())
+}

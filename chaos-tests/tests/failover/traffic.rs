@@ -1,0 +1,133 @@
+//! New connections leave an unreachable node, and only such a node.
+
+use std::{
+    io::ErrorKind,
+    net::{TcpStream, UdpSocket},
+};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_chaos_tests::{
+    host::{DEADLINE, Host},
+    suites::Test,
+};
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use super::{Fleet, SHORT, WEB, exchange, get, inside, resolve, service};
+use crate::{
+    network::drop_packets,
+    safety::{apply, contains, run},
+    wait,
+};
+
+pub const TESTS: &[(&str, Test)] = &[
+    ("every_kind_of_service_leaves_a_node_that_is_still_ready_and_returns", kinds_of_service),
+    ("traffic_leaves_the_leader_and_then_a_node_without_a_quorum", without_quorum),
+    ("a_node_without_its_agent_or_its_servers_keeps_its_traffic", alive),
+    ("a_service_keeps_its_last_endpoints_and_a_flapping_node_returns_last", suspicion),
+];
+
+const STICKY: &str = "10.96.0.81:80";
+
+/// The pods' UDP port is closed, so a refusal shows that the datagram has reached one.
+fn reaches_a_pod(socket: &UdpSocket) -> Result<()> {
+    socket.set_read_timeout(Some(SHORT))?;
+    let result = socket.connect(WEB).and_then(|()| socket.send(b"?")).and_then(|_| socket.recv(&mut [0]));
+    ensure!(result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused), "{result:?}");
+    Ok(())
+}
+
+fn kinds_of_service(host: &Host) -> Result<()> {
+    let fleet = Fleet::start(host, (1, ""), (2, ""))?;
+    let client = fleet.machines[0].network()?;
+    let sticky = service("sticky", json!({ "clusterIP": "10.96.0.81", "sessionAffinity": "ClientIP" }));
+    apply(host, &[sticky, service("headless", json!({ "clusterIP": "None" }))])?;
+    // With one endpoint, these flows all lead to m2.
+    fleet.serve(&[2])?;
+    [WEB, STICKY].into_iter().try_for_each(|address| fleet.wait_for_backends(0, address, &[2]))?;
+    let (established, datagrams) = inside(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
+    wait("a datagram arrives", || reaches_a_pod(&datagrams))?;
+    fleet.serve(&[1])?;
+    fleet.wait_for_backends(0, WEB, &[1, 2])?;
+    fleet.wait_for_backends(0, STICKY, &[2])?;
+    inside(&client, || wait("both are listed", || resolve("headless", 2)))?;
+
+    drop_packets("ip saddr 192.0.2.12")?;
+    contains(&inside(&client, || get(STICKY, DEADLINE)).context("an unanswered connection")?, "m1")?;
+    for (client, address) in [(0, WEB), (1, WEB), (1, "192.0.2.10:30080"), (1, "192.0.2.10:80")] {
+        fleet.wait_for_backends(client, address, &[1])?;
+    }
+    wait("the UDP flow moves", || reaches_a_pod(&datagrams))?;
+    inside(&client, || resolve("headless", 1))?;
+    fleet.wait_unreachable(2)?;
+    fleet.machines[0].fails("status", "node m2 is unreachable")?;
+    wait("the LoadBalancer drops the address", || {
+        let addresses = run(host, "get service web -o jsonpath={.status.loadBalancer.ingress[*].ip}")?;
+        ensure!(addresses == "192.0.2.10 192.0.2.11", "{addresses}");
+        Ok(())
+    })?;
+    ensure!(run(host, "get node m2 -o jsonpath={.spec.taints}")?.is_empty(), "the node is tainted without an opt-in");
+
+    drop_packets("ip saddr 192.0.2.99")?;
+    contains(&exchange(established, DEADLINE).context("the established connection")?, "m2")?;
+    fleet.wait_for_backends(0, WEB, &[1, 2])?;
+    fleet.wait_for_backends(0, STICKY, &[1])?;
+    wait("the cluster is healthy", || fleet.machines[0].kontiki("status")).map(drop)
+}
+
+fn without_quorum(host: &Host) -> Result<()> {
+    let mut fleet = Fleet::start(host, (3, ""), (0, ""))?;
+    fleet.serve(&[0, 1, 2])?;
+    let leader = wait("a server leads", || {
+        let members = fleet.machines[0].kontiki("member list")?;
+        let row = members.lines().find(|row| row.contains("leader")).context("no leader")?;
+        fleet.machines.iter().position(|machine| row.contains(&machine.address)).context("no such machine")
+    })?;
+    let (second, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    fleet.wait_for_backends(last, WEB, &[0, 1, 2])?;
+    fleet.machines[leader].power_off()?;
+    fleet.wait_for_backends(last, WEB, &[second, last])?;
+    fleet.machines[second].power_off()?;
+    fleet.wait_for_backends(last, WEB, &[last])?;
+    // The verdicts survive a restart.
+    fleet.machines[last].stop(Signal::SIGTERM)?;
+    fleet.machines[last].shell("nft flush ruleset")?;
+    fleet.machines[last].start(&fleet.commands[last])?;
+    fleet.wait_for_backends(last, WEB, &[last])?;
+    fleet.power_on(leader)?;
+    fleet.wait_for_backends(last, WEB, &[leader, last])
+}
+
+/// The power cut comes last, so its verdict shows that the earlier faults have had time for theirs.
+fn alive(host: &Host) -> Result<()> {
+    let mut fleet = Fleet::start(host, (1, "--failover-after 1s"), (4, ""))?;
+    fleet.serve(&[2, 3, 4])?;
+    fleet.wait_for_backends(1, WEB, &[2, 3, 4])?;
+    fleet.machines[2].stop(Signal::SIGKILL)?;
+    drop_packets("ip saddr 192.0.2.13 ip daddr 192.0.2.10")?;
+    fleet.wait_for_backends(0, WEB, &[2, 4])?;
+    fleet.machines[4].power_off()?;
+    fleet.wait_unreachable(4)?;
+    fleet.wait_for_backends(1, WEB, &[2, 3])?;
+    ensure!((fleet.condition(2, "Unreachable")? + &fleet.condition(3, "Unreachable")?).is_empty(), "a running node is marked");
+    Ok(())
+}
+
+/// Dropping only the detector's packets makes nodes suspected while their pods serve.
+fn suspicion(host: &Host) -> Result<()> {
+    let fleet = Fleet::start(host, (1, "--pod-network direct"), (2, ""))?;
+    apply(host, &[service("last", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m2" } }))])?;
+    fleet.serve(&[0, 1, 2])?;
+    let silence = |macs: &str| drop_packets(&format!("ether saddr {{ {macs} }} ip protocol != tcp"));
+    for (macs, backends) in [("2:0:0:0:0:c", &[0, 1][..]), ("2:0:0:0:0:c", &[0, 1]), ("2:0:0:0:0:b, 2:0:0:0:0:c", &[0])] {
+        fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
+        silence(macs)?;
+        fleet.wait_for_backends(0, WEB, backends)?;
+        fleet.wait_for_backends(0, STICKY, &[2])?;
+        silence("2:0:0:0:0:0")?;
+    }
+    fleet.wait_for_backends(0, WEB, &[0, 1])?;
+    fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
+    ensure!(!run(host, "get events")?.contains("NodeUnreachable"), "a node that the server reaches was marked");
+    Ok(())
+}

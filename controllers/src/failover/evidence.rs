@@ -1,0 +1,180 @@
+//! Decides which nodes are lost, from their peers' reports, this server's probes and their Leases. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+use super::{REPORT, Report, is_marked};
+use crate::node_lifecycle::Node;
+
+/// Consecutive unanswered probes after which this server has lost a node.
+const MISSES_MIN: u32 = 3;
+/// The number of peers that must agree, if the cluster has that many.
+const WITNESSES: usize = 2;
+/// How long a renewal proves that a reported node is alive. Kubelets renew every ten seconds.
+const RENEWAL_TTL: Duration = Duration::from_secs(20);
+
+/// The result of connecting to a kubelet's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    Connected,
+    /// The node's kernel refused, or the error is local.
+    Failed,
+    Silent,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Alive,
+    /// This server gets no response, which is not enough.
+    Silent,
+    /// Its peers agree, and it has been silent for at least this long.
+    Lost(Duration),
+}
+
+#[derive(Default)]
+struct Suspect {
+    misses: u32,
+    responded_at: Option<Instant>,
+    renewed: Option<Timestamp>,
+    renewed_at: Option<Instant>,
+    /// The silence that each witness reports, and when that value was first seen.
+    reports: BTreeMap<String, (u32, Instant)>,
+}
+
+/// The state of each node that is reported or marked.
+#[derive(Default)]
+pub struct Evidence(BTreeMap<String, Suspect>);
+
+/// `None` for a node that does not detect failures, or whose report may be outdated.
+pub fn report(node: &Node) -> Option<Report> {
+    node.condition("Ready").filter(|ready| ready.status != "Unknown")?;
+    serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
+}
+
+/// The nodes to probe: the suspects and their witnesses.
+pub fn targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
+    let pairs = |node: &Arc<Node>| {
+        let witness = node.metadata.name.clone();
+        report(node).into_iter().flatten().flat_map(move |(suspect, _)| [suspect, witness.clone()])
+    };
+    let names: BTreeSet<String> = nodes.iter().flat_map(pairs).collect();
+    nodes.iter().filter(|node| is_marked(node) || names.contains(&node.metadata.name)).cloned().collect()
+}
+
+impl Evidence {
+    /// Records a round of probes, and returns a verdict for each suspect. `renewed` returns the time in a node's Lease.
+    pub fn update(
+        &mut self,
+        nodes: &[Arc<Node>],
+        probes: &BTreeMap<String, Probe>,
+        renewed: impl Fn(&str) -> Option<Timestamp>,
+        now: Instant,
+    ) -> BTreeMap<String, Verdict> {
+        let mut reports: Vec<_> = nodes.iter().filter_map(|node| Some((&node.metadata.name, report(node)?))).collect();
+        let detecting: Vec<&String> = reports.iter().map(|(name, _)| *name).collect();
+        reports.retain(|(_, report)| !report.is_empty());
+        let reported: BTreeSet<&String> = reports.iter().flat_map(|(_, report)| report.keys()).collect();
+        let mut previous = std::mem::take(&mut self.0);
+        for name in
+            nodes.iter().filter(|node| is_marked(node) || reported.contains(&node.metadata.name)).map(|node| &node.metadata.name)
+        {
+            let mut suspect = previous.remove(name).unwrap_or_else(|| Suspect { renewed: renewed(name), ..Suspect::default() });
+            let witnesses = reports.iter().filter_map(|(witness, report)| Some((*witness, (*report.get(name)?)?)));
+            suspect.record(probes.get(name) == Some(&Probe::Silent), renewed(name), witnesses, now);
+            self.0.insert(name.clone(), suspect);
+        }
+        let available = detecting.iter().filter(|name| self.0.get(**name).is_none_or(|suspect| suspect.misses < MISSES_MIN));
+        let needed = available.count().clamp(1, WITNESSES);
+        self.0.iter().map(|(name, suspect)| (name.clone(), suspect.verdict(probes, needed, now))).collect()
+    }
+}
+
+impl Suspect {
+    fn record<'a>(
+        &mut self,
+        is_silent: bool,
+        renewed: Option<Timestamp>,
+        witnesses: impl Iterator<Item = (&'a String, u32)>,
+        now: Instant,
+    ) {
+        if std::mem::replace(&mut self.renewed, renewed) != renewed {
+            self.renewed_at = Some(now);
+        }
+        if is_silent && self.renewed_at.is_none_or(|at| now >= at + RENEWAL_TTL) {
+            self.misses = self.misses.saturating_add(1);
+        } else {
+            (self.misses, self.responded_at) = (0, Some(now));
+        }
+        // A witness reports a longer silence later, but that is a lower bound too, and may have been delayed.
+        let longest = |witness: &String, seconds: u32| {
+            let is_better = |known: &(u32, Instant)| known.0 <= seconds && silence(*known, now) >= silence((seconds, now), now);
+            self.reports.get(witness).copied().filter(is_better).unwrap_or((seconds, now))
+        };
+        self.reports = witnesses.map(|(witness, seconds)| (witness.clone(), longest(witness, seconds))).collect();
+    }
+
+    fn verdict(&self, probes: &BTreeMap<String, Probe>, witnesses: usize, now: Instant) -> Verdict {
+        // Reaching a witness shows that its agent can retract the report, and that this server's own network works.
+        let current = self.reports.iter().filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
+        let mut silences: Vec<_> = current.map(|(_, report)| silence(*report, now)).collect();
+        silences.sort_unstable();
+        match (self.misses, silences.into_iter().nth_back(witnesses - 1)) {
+            (0, _) => Verdict::Alive,
+            (MISSES_MIN.., Some(silence)) => Verdict::Lost(self.responded_at.map_or(silence, |at| silence.min(now - at))),
+            _ => Verdict::Silent,
+        }
+    }
+}
+
+fn silence((seconds, seen_at): (u32, Instant), now: Instant) -> Duration {
+    Duration::from_secs(seconds.into()) + (now - seen_at)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{
+        Probe::{Connected, Failed, Silent},
+        *,
+    };
+
+    /// The verdict on node 0 after four rounds, a second apart. `peers` has each other node's report and probe.
+    fn verdict(own: [Probe; 4], peers: &[(&Value, Probe)], renews: bool) -> Verdict {
+        let (empty, start, mut evidence) = (json!({}), Instant::now(), Evidence::default());
+        let node = |(name, (report, _)): (usize, &(&Value, Probe))| {
+            let metadata = json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
+            let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
+            serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap()
+        };
+        [0_u8, 1, 2, 3].map(|second| {
+            let all = [&[(&empty, own[usize::from(second)])], peers].concat();
+            let probes = all.iter().enumerate().map(|(name, (_, probe))| (name.to_string(), *probe)).collect();
+            let nodes: Vec<_> = all.iter().enumerate().map(node).collect();
+            let renewed = |_: &str| (renews && second > 0).then_some(Timestamp::UNIX_EPOCH);
+            evidence.update(&nodes, &probes, renewed, start + Duration::from_secs(second.into()))["0"]
+        })[3]
+    }
+
+    #[test]
+    fn a_node_is_lost_only_if_the_server_and_enough_peers_agree() {
+        let (none, doubt, short, long) = (&json!({}), &json!({ "0": null }), &json!({ "0": 1 }), &json!({ "0": 64, "2": 64 }));
+        let (lost, both) = (|seconds| Verdict::Lost(Duration::from_secs(seconds)), [(long, Connected), (short, Connected)]);
+        assert_eq!(verdict([Silent; 4], &both, false), lost(4));
+        assert_eq!(verdict([Silent; 4], &both[1..], false), lost(4), "the only peer");
+        assert_eq!(verdict([Connected, Silent, Silent, Silent], &both, false), lost(3));
+        assert_eq!(verdict([Silent, Connected, Silent, Silent], &both, false), Verdict::Silent);
+        assert_eq!(verdict([Failed; 4], &both, false), Verdict::Alive, "its kernel responds");
+        assert_eq!(verdict([Silent; 4], &both, true), Verdict::Alive, "it renews its Lease");
+        for second in [(none, Connected), (doubt, Connected), (short, Failed)] {
+            assert_eq!(verdict([Silent; 4], &[(long, Connected), second], false), Verdict::Silent, "{second:?}");
+        }
+        assert_eq!(verdict([Silent; 4], &[(short, Silent), (short, Silent)], false), Verdict::Silent, "the server is cut off");
+    }
+}

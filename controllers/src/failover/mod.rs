@@ -1,0 +1,216 @@
+//! The failover controller: marks a node that both its peers and this server have lost, and deletes those of its pods that have
+//! opted in, so that their controllers replace them.
+//!
+//! Agents report silent peers in an annotation of their own Node. This controller then probes the kubelet's port, which the node's
+//! kernel answers even if its agent is down. `evidence` decides which nodes are lost and `policy` which pods fail over.
+
+mod evidence;
+mod policy;
+mod workloads;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{StreamExt, future::BoxFuture};
+use jiff::Timestamp;
+use kontiki_api::{
+    resources::{NODES, PODS},
+    taint::{NO_SCHEDULE, Taint},
+};
+use kontiki_client::{
+    DeleteOptions, Error, Patch,
+    events::{EventType, ObjectReference},
+};
+use serde_json::{Value, json};
+use tokio::{net::TcpStream, sync::Notify, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use self::evidence::{Evidence, Probe, Verdict};
+pub use self::policy::Delay;
+use crate::{
+    context::context,
+    disruption_target,
+    model::{Pod, second},
+    node_lifecycle::{Node, zones::EvictionLimiter},
+    pod_control::reference,
+    run::gone,
+};
+
+context!(Context reads nodes, leases, pods, replica_sets, replication_controllers, deployments, jobs, cron_jobs; events stateful_sets, daemon_sets);
+
+/// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect failures.
+pub const REPORT: &str = "kontiki.io/silent-peers";
+/// The condition of a lost Node. It exists only while it is true.
+pub const CONDITION: &str = "Unreachable";
+/// Keeps replacements away from a lost node, which is still Ready until its Lease expires.
+const TAINT: &str = "kontiki.io/unreachable";
+
+/// A lower bound of each peer's silence, in seconds; `None` if the reporting node suspects itself.
+pub type Report = BTreeMap<String, Option<u32>>;
+
+/// The length of a round while a node is reported, and the deadline of a probe.
+const ROUND: Duration = Duration::from_millis(350);
+const PROBES_MAX: usize = 256;
+
+fn taint() -> Taint {
+    Taint::new(TAINT, NO_SCHEDULE)
+}
+
+fn is_tainted(node: &Node) -> bool {
+    node.spec.taints.iter().any(|taint| taint.key == TAINT)
+}
+
+fn is_marked(node: &Node) -> bool {
+    is_tainted(node) || node.condition(CONDITION).is_some()
+}
+
+/// Starts the controller. It is idle while no node is reported or marked.
+pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    workloads::warn_of_unusable_annotations(context);
+    let changed = Arc::new(Notify::new());
+    let notify = Arc::clone(&changed);
+    context.nodes.on_version(move |node| {
+        if is_marked(node) || evidence::report(node).is_some_and(|report| !report.is_empty()) {
+            notify.notify_one();
+        }
+    });
+    let (evidence, limiter, admitted, kept) = Default::default();
+    let mut controller = Failover { context: Arc::clone(context), evidence, limiter, admitted, kept };
+    let work = async move {
+        loop {
+            let end = Instant::now() + ROUND;
+            if controller.round().await { tokio::time::sleep_until(end).await } else { changed.notified().await }
+        }
+    };
+    Box::pin(async move { cancel.run_until_cancelled(work).await.unwrap_or(()) })
+}
+
+struct Failover {
+    context: Arc<Context>,
+    evidence: Evidence,
+    limiter: EvictionLimiter,
+    /// The lost nodes that the rate limit has let through.
+    admitted: BTreeSet<String>,
+    /// The UIDs of the pods that stay because of a volume.
+    kept: BTreeSet<String>,
+}
+
+impl Failover {
+    /// Returns whether another round is needed.
+    async fn round(&mut self) -> bool {
+        let context = Arc::clone(&self.context);
+        let nodes = context.nodes.list();
+        let probes: Vec<_> = evidence::targets(&nodes).into_iter().map(probe).collect();
+        let probes = futures::stream::iter(probes).buffer_unordered(PROBES_MAX).collect().await;
+        let renewed = |name: &str| context.leases.get("kube-node-lease", name)?.spec.renew_time;
+        let verdicts = self.evidence.update(&nodes, &probes, renewed, Instant::now());
+        self.admitted.retain(|name| verdicts.get(name).is_some_and(|verdict| *verdict != Verdict::Alive));
+        if self.admitted.is_empty() {
+            self.kept.clear();
+        }
+        // A silent node counts towards the health of its zone, although it is still Ready.
+        let silent = verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Alive);
+        self.limiter.count(&nodes, &silent.map(|(name, _)| name.clone()).collect(), Timestamp::now());
+        for (name, verdict) in &verdicts {
+            let result = match (context.nodes.get("", name), verdict) {
+                (Some(node), Verdict::Alive) => self.unmark(&node).await,
+                (Some(node), Verdict::Lost(silence)) => self.fail_over(&node, *silence).await,
+                _ => Ok(()),
+            };
+            if let Err(error) = gone(result) {
+                tracing::debug!(node = name, %error, "cannot update an unreachable node; retrying");
+            }
+        }
+        !verdicts.is_empty()
+    }
+
+    async fn unmark(&self, node: &Node) -> Result<(), Error> {
+        if is_tainted(node) {
+            self.set_taint(node, None).await?;
+        }
+        if node.condition(CONDITION).is_some() {
+            self.patch_condition(node, json!({ "type": CONDITION, "$patch": "delete" })).await?;
+        }
+        Ok(())
+    }
+
+    async fn fail_over(&mut self, node: &Node, silence: Duration) -> Result<(), Error> {
+        let (context, name, now) = (Arc::clone(&self.context), &node.metadata.name, Timestamp::now());
+        let pods = context.pods.on_node(name).into_iter().filter(|pod| !self.kept.contains(&pod.metadata.uid));
+        let mut pods: Vec<_> = pods.filter_map(|pod| Some((workloads::delay(&context, &pod)?, pod))).collect();
+        if !is_tainted(node) && (context.options.failover_after.0.is_some() || !pods.is_empty()) {
+            self.set_taint(node, Some(Taint { time_added: Some(second(now)), ..taint() })).await?;
+        }
+        if node.condition(CONDITION).is_none() {
+            let (reason, message) = ("NodeUnreachable", "neither its peers nor the controllers reach it");
+            let condition = json!({ "type": CONDITION, "status": "True", "reason": reason, "message": message, "lastTransitionTime": second(now) });
+            self.patch_condition(node, condition).await?;
+            warn(&context, &reference(&node.metadata, NODES), reason, format!("Node {name}: {message}"));
+        }
+        // A taint from this round is not in `node`, which gives the scheduler a round to see it.
+        pods.retain(|(delay, _)| *delay <= silence && is_tainted(node));
+        if pods.is_empty() {
+            return Ok(());
+        }
+        let rates = &context.options.eviction_rates;
+        if self.admitted.contains(name) || self.limiter.permit(rates, node, now) {
+            self.admitted.insert(name.clone());
+            let deletions: Vec<_> = pods.iter().map(|(_, pod)| delete(&context, pod)).collect();
+            for ((_, pod), result) in pods.iter().zip(futures::future::join_all(deletions).await) {
+                match result {
+                    Ok(is_deleted) => self.kept.extend((!is_deleted).then(|| pod.metadata.uid.clone())),
+                    Err(error) if error.is_conflict() || error.is_not_found() => {}
+                    Err(error) => warn(&context, &reference(&pod.metadata, PODS), "FailoverFailed", error.to_string()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_taint(&self, node: &Node, taint: Option<Taint>) -> Result<(), Error> {
+        let taints: Vec<_> = node.spec.taints.iter().filter(|taint| taint.key != TAINT).chain(&taint).collect();
+        let patch = json!({ "metadata": { "resourceVersion": node.metadata.resource_version }, "spec": { "taints": taints } });
+        self.context.client().patch::<Value>(NODES, "", &node.metadata.name, None, Patch::Merge(patch)).await.map(drop)
+    }
+
+    async fn patch_condition(&self, node: &Node, condition: Value) -> Result<(), Error> {
+        let patch =
+            Patch::Strategic(json!({ "metadata": { "uid": node.metadata.uid }, "status": { "conditions": [condition] } }));
+        self.context.client().patch::<Value>(NODES, "", &node.metadata.name, Some("status"), patch).await.map(drop)
+    }
+}
+
+fn warn(context: &Context, object: &ObjectReference, reason: &str, message: String) {
+    context.recorder.by("failover-controller").event(object, EventType::Warning, reason, message);
+}
+
+/// Returns false if the pod has to stay. The deletion is graceful, so the pod remains until its node has stopped it.
+async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
+    let (meta, node) = (&pod.metadata, &pod.spec.node_name);
+    let whole: Value = context.client().get(PODS, &meta.namespace, &meta.name).await?;
+    if let Some(volume) = policy::written_volume(&whole["spec"]) {
+        let message =
+            format!("The pod may still write to volume {volume}. If {node} is off, run: kontiki node out-of-service {node}");
+        warn(context, &reference(meta, PODS), "FailoverBlocked", message);
+        return Ok(false);
+    }
+    let message = format!("Deleting the pod, because node {node} is unreachable");
+    disruption_target::mark(context, pod, "DeletionByFailover", &message).await?;
+    context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await?;
+    warn(context, &reference(meta, PODS), "Failover", message);
+    Ok(true)
+}
+
+async fn probe(node: Arc<Node>) -> (String, Probe) {
+    let connect = async { TcpStream::connect(node.kubelet_address().ok_or(ErrorKind::InvalidInput)?).await };
+    let result = match tokio::time::timeout(ROUND, connect).await.map(|connected| connected.map_err(|error| error.kind())) {
+        Ok(Ok(_)) => Probe::Connected,
+        Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) => Probe::Silent,
+        Ok(Err(_)) => Probe::Failed,
+    };
+    (node.metadata.name.clone(), result)
+}

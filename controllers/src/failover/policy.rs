@@ -1,0 +1,144 @@
+//! Decides whether and when a pod on a lost node is deleted. Pure.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use jiff::SignedDuration;
+use kontiki_api::taint::{NO_EXECUTE, Taint};
+use serde_json::Value;
+
+use crate::{
+    model::{Meta, Pod},
+    node_lifecycle::health::UNREACHABLE,
+    taint_eviction,
+};
+
+/// The annotation of a pod or a workload that holds a [`Delay`].
+pub const ANNOTATION: &str = "kontiki.io/failover-after";
+/// The controllers whose pods have an identity or belong to their node.
+pub const EXCLUDED_KINDS: [&str; 3] = ["StatefulSet", "DaemonSet", "Node"];
+/// What admission gives every pod. A longer toleration is the user's choice.
+const DEFAULT_TOLERATION: Duration = Duration::from_mins(5);
+/// The volume sources that a replacement does not share with the pod that it replaces.
+const PRIVATE_SOURCES: [&str; 7] = ["configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret"];
+
+/// How long a node must be unreachable before a pod fails over. `None` is written `never`, and leaves the pod to its tolerations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delay(pub Option<Duration>);
+
+impl FromStr for Delay {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let duration = text.trim().parse::<SignedDuration>().ok().filter(|duration| duration.as_secs() >= 1);
+        let is_valid = duration.is_some() || text.trim() == "never";
+        let delay = Self(duration.map(|duration| duration.unsigned_abs()));
+        if is_valid { Ok(delay) } else { Err(format!("{text:?} is neither a duration of at least 1s, such as 5s, nor never")) }
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(duration) => write!(formatter, "{duration:?}"),
+            None => formatter.write_str("never"),
+        }
+    }
+}
+
+/// An invalid annotation counts as `never`.
+pub fn annotated(meta: &Meta) -> Option<Delay> {
+    meta.annotations.get(ANNOTATION).map(|text| text.parse().unwrap_or_default())
+}
+
+/// What a pod's controller, and that one's controller, contribute.
+#[derive(Default)]
+pub struct Owners {
+    /// The annotation that is closest to the pod.
+    pub annotation: Option<Delay>,
+    /// Whether they let a new pod start while an old one runs, so that the cluster's default applies.
+    pub allow_overlap: bool,
+}
+
+/// `None` if the pod stays. Its volumes are checked separately, by [`written_volume`].
+pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
+    let tolerations = &pod.spec.tolerations;
+    // Deleting a replacement that is on the lost node in spite of its taint would only produce another one.
+    let avoids_node = pod.condition("PodScheduled").is_some() && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
+    let is_excluded = pod.metadata.controller().is_some_and(|owner| EXCLUDED_KINDS.contains(&owner.kind.as_str()));
+    if !pod.is_active() || is_excluded || (pod.status.start_time.is_none() && !avoids_node) {
+        return None;
+    }
+    let tolerated = taint_eviction::left(&[Taint::new(UNREACHABLE, NO_EXECUTE)], tolerations, Duration::ZERO);
+    let has_default = owners.allow_overlap && tolerated.is_some_and(|tolerated| tolerated <= DEFAULT_TOLERATION);
+    annotated(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
+}
+
+/// The name of a volume in a pod's spec that a replacement would be a second writer of. An unknown source counts as shared.
+pub fn written_volume(spec: &Value) -> Option<&str> {
+    fn items(list: &Value) -> impl Iterator<Item = &Value> {
+        list.as_array().into_iter().flatten()
+    }
+    let containers = || ["containers", "initContainers", "ephemeralContainers"].into_iter().flat_map(|list| items(&spec[list]));
+    let uses = || containers().flat_map(|container| items(&container["volumeMounts"]).chain(items(&container["volumeDevices"])));
+    let is_written = |volume: &&Value| {
+        let mut sources = volume.as_object().into_iter().flatten();
+        !sources.any(|(kind, source)| PRIVATE_SOURCES.contains(&kind.as_str()) || source["readOnly"] == true)
+            && uses().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
+    };
+    items(&spec["volumes"]).find(is_written)?["name"].as_str()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn delays_round_trip_and_invalid_ones_are_rejected() {
+        for (text, printed) in [("5s", "5s"), ("1m30s", "90s"), ("1.5s", "1.5s"), ("never", "never")] {
+            assert_eq!(text.parse::<Delay>().unwrap().to_string(), printed);
+        }
+        assert!(["", "5", "0s", "-5s", "500ms", "soon"].iter().all(|text| text.parse::<Delay>().is_err()));
+    }
+
+    #[test]
+    fn an_annotation_overrides_the_default_which_respects_tolerations() {
+        let (started, all) = (json!({ "startTime": "2027-01-01T00:00:00Z" }), json!([{ "operator": "Exists" }]));
+        let (bound, none) = (json!({ "conditions": [{ "type": "PodScheduled" }] }), json!([]));
+        for (annotations, tolerations, status, seconds) in [
+            (json!({}), &none, &started, Some(5)),
+            (json!({}), &none, &bound, Some(5)),
+            (json!({}), &none, &json!({}), None),
+            (json!({}), &all, &started, None),
+            (json!({}), &json!([{ "operator": "Exists", "tolerationSeconds": 301 }]), &started, None),
+            (json!({ ANNOTATION: "9s" }), &all, &started, Some(9)),
+            (json!({ ANNOTATION: "9s" }), &all, &bound, None),
+            (json!({ ANNOTATION: "soon" }), &none, &started, None),
+        ] {
+            let pod =
+                json!({ "metadata": { "annotations": annotations }, "spec": { "tolerations": tolerations }, "status": status });
+            let owners = Owners { annotation: None, allow_overlap: true };
+            let delay = delay(&serde_json::from_value(pod.clone()).unwrap(), &owners, "5s".parse().unwrap());
+            assert_eq!(delay, seconds.map(Duration::from_secs), "{pod}");
+        }
+    }
+
+    #[test]
+    fn a_writable_volume_that_outlives_the_pod_blocks_failover() {
+        for (source, is_read_only, list, is_mounted_read_only, blocks) in [
+            ("persistentVolumeClaim", false, "volumeMounts", false, true),
+            ("persistentVolumeClaim", false, "volumeDevices", false, true),
+            ("persistentVolumeClaim", true, "volumeMounts", false, false),
+            ("nfs", false, "volumeMounts", false, true),
+            ("hostPath", false, "volumeMounts", true, false),
+            ("emptyDir", false, "volumeMounts", false, false),
+        ] {
+            let spec = json!({
+                "volumes": [{ "name": "data", source: { "readOnly": is_read_only } }],
+                "initContainers": [{ list: [{ "name": "data", "readOnly": is_mounted_read_only }] }],
+            });
+            assert_eq!(written_volume(&spec), blocks.then_some("data"), "{spec}");
+        }
+    }
+}

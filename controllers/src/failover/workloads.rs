@@ -1,0 +1,80 @@
+//! Reads the failover annotation of a pod's controllers from the caches, and warns of one that has no effect.
+
+use std::{sync::Arc, time::Duration};
+
+use kontiki_api::resources::{
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey, STATEFUL_SETS,
+};
+use kontiki_client::reflector::Change;
+
+use super::{
+    Context,
+    policy::{self, ANNOTATION, Delay, EXCLUDED_KINDS, Owners, annotated},
+};
+use crate::{
+    model::{Meta, Object, Pod, Workload},
+    pod_control::reference,
+};
+
+/// `None` if the pod stays.
+pub fn delay(context: &Context, pod: &Pod) -> Option<Duration> {
+    policy::delay(pod, &owners(context, &pod.metadata)?, context.options.failover_after)
+}
+
+/// `None` if a controller is not in the cache, or would create the replacement on the same node.
+fn owners(context: &Context, pod: &Meta) -> Option<Owners> {
+    let (Some(owner), namespace) = (pod.controller(), &pod.namespace) else { return Some(Owners::default()) };
+    match owner.kind.as_str() {
+        "ReplicaSet" => of_replicas(context, &*context.replica_sets.get(namespace, &owner.name)?),
+        "ReplicationController" => of_replicas(context, &context.replication_controllers.get(namespace, &owner.name)?.0),
+        "Job" => {
+            let job = context.jobs.get(namespace, &owner.name)?;
+            let owner = job.metadata.controller().filter(|owner| owner.kind == CRON_JOBS.kind);
+            let inherited = || annotated(&context.cron_jobs.get(namespace, &owner?.name)?.metadata);
+            Some(Owners { annotation: annotated(&job.metadata).or_else(inherited), allow_overlap: false })
+        }
+        _ => Some(Owners::default()),
+    }
+}
+
+fn of_replicas(context: &Context, set: &Workload) -> Option<Owners> {
+    if set.spec.template["spec"]["nodeName"].is_string() {
+        return None;
+    }
+    let annotation = annotated(&set.metadata);
+    let Some(owner) = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind) else {
+        return Some(Owners { annotation, allow_overlap: set.metadata.controller().is_none() });
+    };
+    let deployment = context.deployments.get(&set.metadata.namespace, &owner.name)?;
+    Some(Owners {
+        annotation: annotation.or(annotated(&deployment.metadata)),
+        allow_overlap: deployment.spec.strategy["type"] != "Recreate",
+    })
+}
+
+pub fn warn_of_unusable_annotations(context: &Arc<Context>) {
+    context.pods.on_change(validator(context, PODS));
+    context.replica_sets.on_change(validator(context, REPLICA_SETS));
+    context.replication_controllers.on_change(validator(context, REPLICATION_CONTROLLERS));
+    context.deployments.on_change(validator(context, DEPLOYMENTS));
+    context.jobs.on_change(validator(context, JOBS));
+    context.cron_jobs.on_change(validator(context, CRON_JOBS));
+    context.stateful_sets.on_change(validator(context, STATEFUL_SETS));
+    context.daemon_sets.on_change(validator(context, DAEMON_SETS));
+}
+
+fn validator<T: Object>(context: &Arc<Context>, resource: ResourceKey) -> impl Fn(&Change<T>) + use<T> {
+    let context = Arc::clone(context);
+    move |change| {
+        let previous = change.old.as_ref().and_then(|old| old.metadata().annotations.get(ANNOTATION));
+        let Some(meta) = change.new.as_deref().map(Object::metadata) else { return };
+        let Some(text) = meta.annotations.get(ANNOTATION).filter(|text| Some(*text) != previous) else { return };
+        let is_kind = |kind: &&str| *kind == resource.kind || meta.controller().is_some_and(|owner| owner.kind == *kind);
+        let error = match (text.parse::<Delay>(), EXCLUDED_KINDS.into_iter().find(is_kind)) {
+            (Err(error), _) => error,
+            (Ok(Delay(Some(_))), Some(kind)) => format!("the pods of a {kind} never fail over"),
+            _ => return,
+        };
+        super::warn(&context, &reference(meta, resource), "InvalidFailover", format!("Annotation {ANNOTATION}: {error}"));
+    }
+}

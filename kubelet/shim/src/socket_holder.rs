@@ -1,0 +1,41 @@
+//! Holds the DNS server's sockets while the agent restarts, so that the kernel queues queries instead of rejecting them.
+//!
+//! Standard input is a listening Unix socket. Each client receives standard output and standard error, which are the held sockets.
+
+use std::{
+    io::{self, IoSlice, Read},
+    os::{
+        fd::{AsFd, AsRawFd},
+        unix::net::UnixListener,
+    },
+};
+
+use nix::{
+    poll::{PollFd, PollFlags, poll},
+    sys::socket::{ControlMessage, MsgFlags, sendmsg},
+};
+
+/// After this long without an agent, a query had better fail at once.
+const HOLD_MILLISECONDS: u16 = 30_000;
+
+/// Returns when a client sends a byte, or none has connected in time.
+pub fn run() -> io::Result<()> {
+    nix::sys::prctl::set_name(c"kontiki-sockets")?;
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let sockets = [io::stdout().as_raw_fd(), io::stderr().as_raw_fd()];
+    while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], HOLD_MILLISECONDS) != Ok(0) {
+        let (mut agent, _) = listener.accept()?;
+        // An agent that has died meanwhile has a successor.
+        let _ = sendmsg::<()>(
+            agent.as_raw_fd(),
+            &[IoSlice::new(&[0])],
+            &[ControlMessage::ScmRights(&sockets)],
+            MsgFlags::MSG_NOSIGNAL,
+            None,
+        );
+        if agent.read_exact(&mut [0]).is_ok() {
+            break;
+        }
+    }
+    Ok(())
+}

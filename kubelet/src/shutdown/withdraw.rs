@@ -1,0 +1,47 @@
+//! Takes pods out of their Services while they still serve, so that stopping them fails no request.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use k8s_openapi::api::core::v1::Pod;
+use kontiki_api::resources::ENDPOINT_SLICES;
+use kontiki_client::{Client, ListParams};
+use serde_json::Value;
+
+use crate::pods::{Handle, model};
+
+/// How long the EndpointSlices may take to change. It covers a failover of the controllers.
+const SLICES_TIMEOUT: Duration = Duration::from_secs(7);
+/// The time for all proxies to apply that change, and for requests in progress.
+const SETTLE: Duration = Duration::from_secs(2);
+/// The longest time that withdrawing one group of pods takes.
+pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
+
+pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
+    pods.iter().for_each(|pod| handle.withdraw(model::uid(pod)));
+    let names: BTreeSet<_> = pods.iter().map(|pod| (model::namespace(pod), model::name(pod))).collect();
+    let mut has_endpoints = false;
+    let unlisted = async {
+        for namespace in names.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {
+            let is_own =
+                |endpoint: &&Value| endpoint["targetRef"]["name"].as_str().is_some_and(|pod| names.contains(&(namespace, pod)));
+            loop {
+                if let Ok(slices) = client.list::<Value>(ENDPOINT_SLICES, namespace, &ListParams::default()).await {
+                    let own: Vec<_> =
+                        slices.items.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten().filter(is_own).collect();
+                    has_endpoints |= !own.is_empty();
+                    // Unlike `ready`, this also changes in a Service that publishes unready addresses.
+                    if own.iter().all(|endpoint| endpoint["conditions"]["serving"] == false) {
+                        break;
+                    }
+                }
+                tokio::time::sleep(super::LOOK_PERIOD).await;
+            }
+        }
+    };
+    if tokio::time::timeout(SLICES_TIMEOUT, unlisted).await.is_err() {
+        tracing::warn!("pods may still be in their Services; continuing the shutdown");
+    }
+    if has_endpoints {
+        tokio::time::sleep(SETTLE).await;
+    }
+}

@@ -1,0 +1,63 @@
+//! Detects unreachable nodes without the control plane, and checks that full-size packets cross the pod network.
+//!
+//! `machine` makes all decisions and is pure. [`run`] connects it to the network.
+
+mod machine;
+mod ring;
+#[cfg(test)]
+mod simulation;
+mod sockets;
+mod thread;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
+
+pub use self::{
+    sockets::PORT,
+    thread::{Options, run},
+};
+use crate::model::Endpoint;
+
+/// The probed addresses of the cluster's nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Members {
+    /// This node's.
+    pub own: Ipv4Addr,
+    /// The other nodes'.
+    pub peers: Vec<Ipv4Addr>,
+    /// The size of a full-size probe.
+    pub mtu: usize,
+}
+
+/// The detector's output.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    /// Whether this node responds to its own probes. If a sysctl or a firewall prevents that, it has no verdicts.
+    pub echo: bool,
+    /// The peers that get no new connections from this node.
+    pub unreachable: BTreeSet<Ipv4Addr>,
+    /// The monitored peers that indirect probes do not reach either, with a lower bound of their silence. It is `None` while this
+    /// node suspects itself.
+    pub lost: BTreeMap<Ipv4Addr, Option<Duration>>,
+    /// The monitored peers that full-size packets do not reach, and whether small ones do.
+    pub failed_paths: BTreeMap<Ipv4Addr, bool>,
+}
+
+/// The nodes whose endpoints get no new connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unreachable {
+    /// Their names.
+    pub names: BTreeSet<String>,
+    /// Their own addresses, for endpoints that name no node, such as the API servers.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+impl Unreachable {
+    pub(crate) fn includes(&self, endpoint: &Endpoint) -> bool {
+        self.names.contains(&endpoint.node_name)
+            || (!self.addresses.is_empty() && endpoint.address().is_some_and(|address| self.addresses.contains(&address)))
+    }
+}

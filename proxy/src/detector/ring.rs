@@ -1,0 +1,41 @@
+//! The nodes in an order that all of them compute alike. It is pseudorandom, so that a node's monitors do not share its rack.
+
+use std::{net::Ipv4Addr, sync::Arc};
+
+use rand::{Rng, seq::IndexedRandom};
+
+/// Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Ring(Arc<[Ipv4Addr]>);
+
+/// A bijection, so that no two addresses have the same position.
+fn position(address: &Ipv4Addr) -> u32 {
+    address.to_bits().rotate_right(8).wrapping_mul(0x9e37_79b1)
+}
+
+impl FromIterator<Ipv4Addr> for Ring {
+    fn from_iter<I: IntoIterator<Item = Ipv4Addr>>(addresses: I) -> Self {
+        let mut addresses = Vec::from_iter(addresses);
+        addresses.sort_by_key(position);
+        addresses.dedup();
+        Self(addresses.into())
+    }
+}
+
+impl Ring {
+    pub fn contains(&self, address: Ipv4Addr) -> bool {
+        self.0.binary_search_by_key(&position(&address), position).is_ok()
+    }
+
+    /// All other members, beginning with the successor of `start`.
+    pub fn after(&self, start: Ipv4Addr) -> impl Iterator<Item = Ipv4Addr> {
+        let (before, after) = self.0.split_at(self.0.partition_point(|member| position(member) <= position(&start)));
+        after.iter().chain(before).copied().filter(move |member| *member != start)
+    }
+
+    /// Up to `count` random members that are not `excluded`.
+    pub fn sample(&self, random: &mut impl Rng, count: usize, excluded: [Ipv4Addr; 2]) -> Vec<Ipv4Addr> {
+        let drawn = self.0.choose_multiple(random, count + excluded.len()).copied();
+        drawn.filter(|member| !excluded.contains(member)).take(count).collect()
+    }
+}

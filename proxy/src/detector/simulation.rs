@@ -1,0 +1,247 @@
+//! A seeded simulation of detectors on a network with loss, latency, pauses and one-way partitions. Its clock is virtual.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::Ipv4Addr,
+    time::Duration,
+};
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    machine::{Detector, Packet},
+    ring::Ring,
+};
+
+/// Milliseconds. A packet takes one or two steps.
+const STEP: u64 = 10;
+const FIRST: u32 = 0x0a00_0000;
+
+fn address(node: usize) -> Ipv4Addr {
+    Ipv4Addr::from_bits(FIRST + 256 * node as u32)
+}
+
+fn index(address: Ipv4Addr) -> usize {
+    (address.to_bits() - FIRST) as usize / 256
+}
+
+struct Node {
+    detector: Detector,
+    is_on: bool,
+    /// The agent is paused until then. Its kernel responds to probes and queues packets.
+    resumes: u64,
+    next_tick: u64,
+    inbox: Vec<(usize, Packet)>,
+    sent: usize,
+}
+
+struct Cluster {
+    nodes: Vec<Node>,
+    /// For each of the next steps: sender, receiver and packet.
+    in_flight: VecDeque<Vec<(usize, usize, Packet)>>,
+    now: u64,
+    loss: f64,
+    /// The probability that an agent pauses after a tick, for up to three seconds.
+    pauses: f64,
+    drops: fn(usize, usize, Packet) -> bool,
+    /// Every observer and subject of a verdict so far, and every node that was reported as lost.
+    verdicts: BTreeSet<(usize, usize)>,
+    lost: BTreeSet<usize>,
+    random: SmallRng,
+}
+
+impl Cluster {
+    fn new(size: usize, seed: u64) -> Self {
+        println!("{size} nodes, seed {seed}");
+        let (ring, mut random): (Ring, _) = ((0..size).map(address).collect(), SmallRng::seed_from_u64(seed));
+        let node = |node| Node {
+            detector: Detector::new(address(node), ring.clone(), &BTreeSet::new(), random.random()),
+            is_on: true,
+            resumes: 0,
+            next_tick: random.random_range(0..200),
+            inbox: Vec::new(),
+            sent: 0,
+        };
+        let (nodes, in_flight) = ((0..size).map(node).collect(), vec![Vec::new(); 2].into());
+        let (verdicts, lost) = Default::default();
+        Self { nodes, in_flight, now: 0, loss: 0.05, pauses: 0.0, drops: |_, _, _| false, verdicts, lost, random }
+    }
+
+    fn passes(&mut self, from: usize, to: usize, packet: Packet) -> bool {
+        from == to || (self.nodes[to].is_on && !(self.drops)(from, to, packet) && !self.random.random_bool(self.loss))
+    }
+
+    fn run(&mut self, milliseconds: u64) {
+        for _ in 0..milliseconds / STEP {
+            self.now += STEP;
+            self.in_flight.push_back(Vec::new());
+            for (from, to, packet) in self.in_flight.pop_front().unwrap() {
+                self.nodes[to].inbox.push((from, packet));
+            }
+            (0..self.nodes.len()).for_each(|node| self.step(node));
+        }
+    }
+
+    fn step(&mut self, own: usize) {
+        let node = &mut self.nodes[own];
+        if !node.is_on || self.now < node.resumes || (self.now < node.next_tick && node.inbox.is_empty()) {
+            return;
+        }
+        node.inbox.drain(..).for_each(|(from, packet)| node.detector.receive(address(from), packet));
+        if self.now >= node.next_tick {
+            node.detector.tick(Duration::from_millis(self.now));
+            node.next_tick = self.now + 100;
+            let verdicts = node.detector.verdicts();
+            self.verdicts.extend(verdicts.unreachable.into_iter().map(|peer| (own, index(peer))));
+            self.lost.extend(verdicts.lost.into_iter().filter_map(|(peer, silence)| silence.map(|_| index(peer))));
+            if self.random.random_bool(self.pauses) {
+                node.resumes = self.now + self.random.random_range(0..3000);
+            }
+        }
+        node.sent += node.detector.outbox.len();
+        for (to, packet) in std::mem::take(&mut node.detector.outbox) {
+            let (to, is_echo) = (index(to), matches!(packet, Packet::Probe | Packet::FullSizeProbe));
+            if self.passes(own, to, packet) && (!is_echo || self.passes(to, own, packet)) {
+                self.in_flight[self.random.random_range(0..2)].push(if is_echo { (to, own, packet) } else { (own, to, packet) });
+            }
+        }
+    }
+
+    /// The number of running nodes that send no traffic to `subject`.
+    fn avoiding(&self, subject: usize) -> usize {
+        self.nodes.iter().filter(|node| node.is_on && node.detector.verdicts().unreachable.contains(&address(subject))).count()
+    }
+
+    fn subjects(&self) -> BTreeSet<usize> {
+        self.verdicts.iter().map(|(_, subject)| *subject).collect()
+    }
+}
+
+/// Clusters of each size up to `size_max`, with more seeds for the smaller ones.
+fn clusters(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
+    let sizes = [(5, 40), (50, 6), (500, 1), (5000, 1)].into_iter().filter(move |(size, _)| *size <= size_max);
+    sizes.flat_map(|(size, seeds)| (0..seeds).map(move |seed| (size, Cluster::new(size, seed))))
+}
+
+#[test]
+fn every_node_avoids_a_dead_node_within_two_seconds_and_uses_it_after_its_return() {
+    for (size, mut cluster) in clusters(5000) {
+        cluster.run(500);
+        cluster.nodes[1].is_on = false;
+        cluster.run(2000);
+        assert_eq!((cluster.avoiding(1), &cluster.lost), (size - 1, &[1].into()));
+        cluster.nodes[1].is_on = true;
+        cluster.run(4500);
+        assert_eq!((cluster.avoiding(1), cluster.subjects()), (0, [1].into()));
+    }
+}
+
+#[test]
+fn loss_and_pauses_cause_no_verdict_and_the_cost_does_not_grow_with_the_cluster() {
+    for (size, mut cluster) in clusters(5000) {
+        let seconds = (2500 / size).clamp(4, 60);
+        cluster.pauses = 0.02;
+        cluster.run(1000 * seconds as u64);
+        assert_eq!(cluster.verdicts, [].into());
+        assert!(cluster.nodes.iter().all(|node| node.sent < 55 * seconds));
+    }
+}
+
+#[test]
+fn a_one_way_partition_affects_only_the_nodes_on_that_path() {
+    for (size, mut cluster) in clusters(5000) {
+        cluster.drops = |from, to, _| to == 0 && from % 2 == 1;
+        cluster.run(3000);
+        assert!(cluster.verdicts.iter().all(|(one, other)| one.min(other) == &0 && one.max(other) % 2 == 1));
+        assert_eq!((cluster.avoiding(0), cluster.lost), (size / 2, [].into()));
+    }
+}
+
+#[test]
+fn the_sweep_finds_a_broken_path_that_no_monitor_uses() {
+    for (_, mut cluster) in clusters(50) {
+        cluster.drops = |from, to, _| (from, to) == (0, 1);
+        cluster.run(27_000);
+        assert_eq!((cluster.verdicts, cluster.lost), ([(0, 1), (1, 0)].into(), [].into()));
+    }
+}
+
+#[test]
+fn a_node_that_receives_nothing_suspects_itself() {
+    for (size, mut cluster) in clusters(50) {
+        cluster.drops = |_, to, _| to == 0;
+        cluster.run(5000);
+        assert!(cluster.verdicts.iter().all(|(observer, subject)| *observer == 0 || *subject == 0));
+        assert_eq!((cluster.avoiding(0), cluster.lost), (size - 1, [0].into()));
+    }
+}
+
+#[test]
+fn nodes_that_die_together_with_their_monitors_are_detected() {
+    for (size, mut cluster) in clusters(50) {
+        let ring: Ring = (0..size).map(address).collect();
+        let dead: BTreeSet<_> = ring.after(address(0)).take(10.min(size - 1)).map(index).collect();
+        dead.iter().for_each(|node| cluster.nodes[*node].is_on = false);
+        cluster.run(5000);
+        assert!(dead.iter().all(|node| cluster.avoiding(*node) == size - dead.len()));
+        assert_eq!(cluster.subjects(), dead);
+    }
+}
+
+#[test]
+fn false_reports_about_a_node_whose_agent_is_down_cause_no_verdict() {
+    for (size, mut cluster) in clusters(50) {
+        cluster.nodes[1].resumes = u64::MAX;
+        for _ in 0..30 {
+            cluster.nodes[0].detector.outbox.extend((2..size).map(|to| (address(to), Packet::Report(address(1), u8::MAX))));
+            cluster.run(100);
+        }
+        assert_eq!(cluster.verdicts, [].into());
+    }
+}
+
+#[test]
+fn only_a_peer_that_has_responded_gets_a_verdict() {
+    for (size, mut cluster) in clusters(50) {
+        for node in &mut cluster.nodes {
+            node.detector.set_members(Ring::default());
+            node.detector.set_members((0..size).map(address).collect());
+        }
+        cluster.nodes[1].is_on = false;
+        cluster.run(5000);
+        cluster.nodes[2].is_on = false;
+        cluster.run(3000);
+        assert_eq!((cluster.subjects(), cluster.avoiding(2)), ([2].into(), size - 2));
+    }
+}
+
+#[test]
+fn a_new_firewall_rule_against_icmp_causes_no_verdict() {
+    let mut cluster = Cluster::new(5, 0);
+    (cluster.loss, cluster.drops) = (0.0, |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe));
+    cluster.run(20_000);
+    assert_eq!(cluster.verdicts, [].into());
+}
+
+#[test]
+fn a_flapping_node_is_damped() {
+    let mut cluster = Cluster::new(5, 0);
+    let mut flap = |uptime| {
+        cluster.nodes[1].is_on = false;
+        cluster.run(2000);
+        cluster.nodes[1].is_on = true;
+        cluster.run(uptime);
+        cluster.avoiding(1)
+    };
+    assert_eq!([6000, 6000, 6000, 6000, 60_000, 6000].map(&mut flap), [0, 0, 4, 4, 0, 0]);
+}
+
+#[test]
+fn a_rebooted_node_gets_no_traffic_until_it_runs_its_pods() {
+    let mut cluster = Cluster::new(5, 0);
+    for (is_on, is_booting, avoiding) in [(false, true, 4), (true, true, 4), (true, false, 0)] {
+        (cluster.nodes[1].is_on, cluster.nodes[1].detector.is_booting) = (is_on, is_booting);
+        cluster.run(10_000);
+        assert_eq!(cluster.avoiding(1), avoiding);
+    }
+}

@@ -1,0 +1,105 @@
+//! The detector's packets on the wire: probes are ICMP echo messages, and the others are UDP datagrams of seven bytes.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    os::fd::AsFd,
+    time::Duration,
+};
+
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sys::socket::{setsockopt, sockopt},
+};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
+
+use super::machine::Packet;
+
+/// The UDP port of reports and indirect probes, on the probed address.
+pub const PORT: u16 = 10247;
+const VERSION: u8 = 1;
+const IP_HEADER: usize = 20;
+/// The size of a packet with only an IP and an ICMP header.
+const SMALL: usize = IP_HEADER + 8;
+const ECHO_REQUEST: u8 = 8;
+const ECHO_REPLY: u8 = 0;
+/// Packets that wait for a dead neighbour's ARP reply count against the send buffer, and must not block probes of other peers.
+const BUFFER_BYTES: usize = 8 << 20;
+/// Bounds the time that a flood can delay a tick.
+const BATCH_MAX: usize = 4096;
+
+pub struct Sockets {
+    /// A raw socket, which sends and receives with the same system calls.
+    icmp: UdpSocket,
+    udp: UdpSocket,
+}
+
+impl Sockets {
+    pub fn bind(address: Ipv4Addr) -> io::Result<Self> {
+        let raw = rustix::net::socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP))?;
+        rustix::net::bind(&raw, &SocketAddr::from((address, 0)))?;
+        let sockets = Self { icmp: raw.into(), udp: UdpSocket::bind((address, PORT))? };
+        for socket in [&sockets.icmp, &sockets.udp] {
+            socket.set_nonblocking(true)?;
+            // In a user namespace the default sizes stay.
+            let _ = setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES);
+            let _ = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES);
+        }
+        Ok(sockets)
+    }
+
+    /// An error, such as a missing route, counts as a lost packet.
+    pub fn send(&self, to: Ipv4Addr, packet: Packet, mtu: usize) {
+        let echo = |size: usize| {
+            // Everything after the checksum is zero, so that covers only the type.
+            let mut request = vec![ECHO_REQUEST, 0, !ECHO_REQUEST, !0];
+            request.resize(size - IP_HEADER, 0);
+            self.icmp.send_to(&request, (to, 0))
+        };
+        let message = |kind, hops, subject: Ipv4Addr| {
+            self.udp.send_to(&[&[VERSION, kind, hops][..], &subject.octets()].concat(), (to, PORT))
+        };
+        drop(match packet {
+            Packet::Probe => echo(SMALL),
+            Packet::FullSizeProbe => echo(mtu),
+            Packet::Report(subject, hops) => message(1, hops, subject),
+            Packet::Check(subject) => message(2, 0, subject),
+            Packet::Reached(subject) => message(3, 0, subject),
+            Packet::Booting => message(4, 0, Ipv4Addr::UNSPECIFIED),
+        });
+    }
+
+    /// Waits up to `timeout` for a packet, and delivers all that have arrived.
+    pub fn receive(&self, timeout: Duration, mut deliver: impl FnMut(Ipv4Addr, Packet)) {
+        let mut sockets = [&self.icmp, &self.udp].map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
+        // An interrupted wait only ends early.
+        let _ = poll(&mut sockets, PollTimeout::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(PollTimeout::MAX));
+        let mut bytes = [0; SMALL];
+        for (socket, decode) in [(&self.icmp, decode_echo as fn(&[u8]) -> _), (&self.udp, decode_message)] {
+            for _ in 0..BATCH_MAX {
+                let Ok((length, sender)) = socket.recv_from(&mut bytes) else { break };
+                if let (IpAddr::V4(sender), Some(packet)) = (sender.ip(), decode(&bytes[..length])) {
+                    deliver(sender, packet);
+                }
+            }
+        }
+    }
+}
+
+fn decode_echo(headers: &[u8]) -> Option<Packet> {
+    // The identifier and the sequence number distinguish a probe from another program's ping.
+    let [ECHO_REPLY, _, _, _, 0, 0, 0, 0] = headers.get(IP_HEADER..)? else { return None };
+    let is_small = usize::from(u16::from_be_bytes([headers[2], headers[3]])) == SMALL;
+    Some(if is_small { Packet::Probe } else { Packet::FullSizeProbe })
+}
+
+fn decode_message(bytes: &[u8]) -> Option<Packet> {
+    let [VERSION, kind, hops, subject @ ..] = *bytes.first_chunk::<7>()? else { return None };
+    match kind {
+        1 => Some(Packet::Report(subject.into(), hops)),
+        2 => Some(Packet::Check(subject.into())),
+        3 => Some(Packet::Reached(subject.into())),
+        4 => Some(Packet::Booting),
+        _ => None,
+    }
+}

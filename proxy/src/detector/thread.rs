@@ -1,0 +1,110 @@
+//! Runs the detector on a thread of its own, so that the agent's other work does not delay it.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::Ipv4Addr,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::{
+    Members, Verdicts,
+    machine::{Detector, TICK},
+    sockets::{PORT, Sockets},
+};
+use crate::failures::{Failures, Part};
+
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The inputs and the output of [`run`].
+pub struct Options {
+    /// `None` until the node has its probed address. The thread ends when the sender is dropped.
+    pub members: watch::Receiver<Option<Members>>,
+    /// Whether the kubelet has received its pods from a server.
+    pub has_pods: watch::Receiver<bool>,
+    /// Keeps the verdicts across a restart of the agent. It must not survive a reboot.
+    pub state_file: PathBuf,
+    /// Receives the verdicts.
+    pub verdicts: watch::Sender<Verdicts>,
+    /// Receives the error if the sockets cannot be opened.
+    pub failures: Failures,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct State {
+    verified: Vec<Ipv4Addr>,
+    unreachable: BTreeSet<Ipv4Addr>,
+    has_run_pods: bool,
+}
+
+/// Starts the thread.
+pub fn run(mut options: Options) -> io::Result<()> {
+    let saved = fs::read(&options.state_file).ok();
+    let mut state: State = saved.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let work = move || {
+        while options.members.has_changed().is_ok() {
+            let own = options.members.borrow().as_ref().map(|members| members.own);
+            match own.map(|own| (own, Sockets::bind(own))) {
+                Some((own, Ok(sockets))) => options.detect(own, &sockets, &mut state),
+                // The pod network reports a missing address.
+                Some((own, Err(error))) if error.kind() != io::ErrorKind::AddrNotAvailable => {
+                    let failure = format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
+                    drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
+                    options.publish(Verdicts::default());
+                    std::thread::sleep(SAVE_INTERVAL);
+                }
+                _ => std::thread::sleep(TICK / 4),
+            }
+        }
+    };
+    std::thread::Builder::new().name("detector".to_owned()).spawn(work).map(drop)
+}
+
+impl Options {
+    /// Returns when the node's address changes or the agent stops.
+    fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut State) {
+        self.failures.clear(Part::Detector);
+        let mut detector = Detector::new(own, state.verified.iter().copied().collect(), &state.unreachable, rand::random());
+        let (start, mut next_tick, mut next_save, mut mtu) = (Instant::now(), Duration::ZERO, Duration::ZERO, 0);
+        self.members.mark_changed();
+        while let Ok(has_changed) = self.members.has_changed() {
+            if has_changed {
+                let Some(members) = self.members.borrow_and_update().clone().filter(|members| members.own == own) else { return };
+                detector.set_members(members.peers.into_iter().collect());
+                mtu = members.mtu;
+            }
+            detector.is_booting = !state.has_run_pods && !*self.has_pods.borrow();
+            sockets.receive(next_tick.saturating_sub(start.elapsed()), |sender, packet| detector.receive(sender, packet));
+            let now = start.elapsed();
+            if now >= next_tick {
+                detector.tick(now);
+                next_tick = now + TICK;
+                if self.publish(detector.verdicts()) || now >= next_save {
+                    next_save = now + SAVE_INTERVAL;
+                    self.save(&detector, state);
+                }
+            }
+            detector.outbox.drain(..).for_each(|(to, packet)| sockets.send(to, packet, mtu));
+        }
+    }
+
+    /// Returns whether the verdicts have changed.
+    fn publish(&self, verdicts: Verdicts) -> bool {
+        self.verdicts.send_if_modified(|current| std::mem::replace(current, verdicts) != *current)
+    }
+
+    /// A torn file is ignored at the next start.
+    fn save(&self, detector: &Detector, saved: &mut State) {
+        let unreachable = self.verdicts.borrow().unreachable.clone();
+        let state = State { verified: detector.verified().collect(), unreachable, has_run_pods: !detector.is_booting };
+        if std::mem::replace(saved, state) != *saved
+            && let Err(error) = fs::write(&self.state_file, serde_json::json!(saved).to_string())
+        {
+            tracing::warn!(path = %self.state_file.display(), %error, "cannot save the failure detector's state");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The client of a small process that outlives the agent and keeps the DNS server's sockets open for the next one.
+//!
+//! The process is the shim with `--hold-sockets`. It runs from memory, because `/run` is often mounted `noexec`.
+
+use std::{
+    fs,
+    io::{self, IoSliceMut, Write},
+    mem::MaybeUninit,
+    os::{
+        fd::{AsFd, AsRawFd, OwnedFd},
+        unix::{fs::PermissionsExt, net::UnixListener},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use tokio::{
+    io::{AsyncWriteExt, Interest},
+    net::{TcpListener, UdpSocket, UnixStream},
+    process::Command,
+};
+
+const SOCKET: &str = "dns.sock";
+const TIMEOUT: Duration = Duration::from_secs(2);
+const RESTART_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The location and the executable of the process.
+#[derive(Clone)]
+pub struct SocketHolder {
+    /// The agent's run directory.
+    pub directory: PathBuf,
+    /// The shim.
+    pub program: &'static [u8],
+}
+
+/// Stops the process of this run directory, if there is one. The agent must not be connected to it.
+pub async fn release_sockets(directory: &Path) {
+    let stop = async {
+        let mut holder = UnixStream::connect(directory.join(SOCKET)).await?;
+        holder.write_all(&[0]).await?;
+        wait_for_exit(holder).await
+    };
+    drop(tokio::time::timeout(TIMEOUT, stop).await);
+    drop(fs::remove_file(directory.join(SOCKET)));
+}
+
+async fn wait_for_exit(mut holder: UnixStream) -> io::Result<()> {
+    tokio::io::copy(&mut holder, &mut tokio::io::sink()).await.map(drop)
+}
+
+impl SocketHolder {
+    /// The sockets of the previous agent.
+    pub(super) async fn inherit(&self) -> io::Result<(UdpSocket, TcpListener)> {
+        let holder = UnixStream::connect(self.directory.join(SOCKET)).await?;
+        let receive = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+            let mut control = RecvAncillaryBuffer::new(&mut space);
+            rustix::net::recvmsg(&holder, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = control.drain().next() else { return Ok(None) };
+            Ok(sockets.next().zip(sockets.next()))
+        };
+        let received = tokio::time::timeout(TIMEOUT, holder.async_io(Interest::READABLE, receive)).await??;
+        let (datagrams, streams) = received.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((UdpSocket::from_std(datagrams.into())?, TcpListener::from_std(streams.into())?))
+    }
+
+    /// Returns a future that keeps the process running with these sockets, and never completes.
+    pub(super) fn hold(&self, datagrams: &UdpSocket, streams: &TcpListener) -> io::Result<impl Future<Output = ()> + use<'_>> {
+        let sockets = [datagrams.as_fd().try_clone_to_owned()?, streams.as_fd().try_clone_to_owned()?];
+        Ok(async move {
+            loop {
+                let error =
+                    self.attach(&sockets).await.err().map_or_else(|| "it has exited".to_owned(), |error| error.to_string());
+                tracing::warn!(error, "no process holds the DNS sockets, so lookups would fail during a restart; retrying");
+                tokio::time::sleep(RESTART_BACKOFF.mul_f64(0.5 + rand::random::<f64>())).await;
+            }
+        })
+    }
+
+    /// Starts the process unless it runs, and stays connected until it exits.
+    async fn attach(&self, [datagrams, streams]: &[OwnedFd; 2]) -> io::Result<()> {
+        let path = self.directory.join(SOCKET);
+        if let Ok(holder) = UnixStream::connect(&path).await {
+            return wait_for_exit(holder).await;
+        }
+        drop(fs::remove_file(&path));
+        let listener = UnixListener::bind(&path)?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+        let mut program = fs::File::from(memfd_create("kontiki-sockets", MFdFlags::MFD_CLOEXEC)?);
+        program.write_all(self.program)?;
+        let mut child = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
+            .arg0("kontiki-sockets")
+            .arg("--hold-sockets")
+            .env_clear()
+            .current_dir("/")
+            .process_group(0)
+            .stdin(OwnedFd::from(listener))
+            .stdout(datagrams.try_clone()?)
+            .stderr(streams.try_clone()?)
+            .spawn()?;
+        wait_for_exit(UnixStream::connect(&path).await?).await?;
+        child.wait().await.map(drop)
+    }
+}
