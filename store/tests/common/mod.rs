@@ -10,7 +10,7 @@ use kontiki_store::Handle;
 /// that outgoing connections take would be taken while a member is down.
 pub fn own_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
-    let process = std::process::id() % 0x3f00;
+    let process = std::process::id() % 0xbf00;
     let [.., high, low] = process.to_be_bytes();
     Ipv4Addr::new(127, 64 + high, low, NEXT.fetch_add(1, Ordering::Relaxed)).into()
 }
