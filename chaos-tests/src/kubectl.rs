@@ -67,8 +67,9 @@ impl Kubectl {
             .spawn()
             .context("run kubectl")?;
         let mut stdin = child.stdin.take().context("kubectl's standard input")?;
-        stdin.write_all(input.as_bytes()).context("write to kubectl")?;
+        // If kubectl has exited early, its own error is the cause.
+        let written = stdin.write_all(input.as_bytes()).context("write to kubectl");
         drop(stdin);
-        text(&child.wait_with_output().context("wait for kubectl")?)
+        text(&child.wait_with_output().context("wait for kubectl")?).and_then(|output| written.map(|()| output))
     }
 }
