@@ -63,8 +63,8 @@ impl<'a> Fleet<'a> {
         for node in nodes {
             import(host, node)?;
             wait("the node knows its peers", || {
-                let state: Value = serde_json::from_str(&node.shell("cat /run/kontiki/detector.json")?)?;
-                ensure!(state["verified"].as_array().map(Vec::len) == Some(nodes.len() - 1), "{state}");
+                let state: Value = serde_json::from_slice(&std::fs::read(node.data("agent/checkpoints/peers.json"))?)?;
+                ensure!(state.as_array().map(Vec::len) == Some(nodes.len() - 1), "{state}");
                 Ok(())
             })?;
         }

@@ -13,7 +13,7 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::{Fleet, SHORT, WEB, exchange, get, inside, resolve, service};
+use super::{Fleet, SHORT, WEB, exchange, get, inside, resolve, service, without_failures};
 use crate::{
     network::drop_packets,
     safety::{apply, contains, run},
@@ -25,6 +25,7 @@ pub const TESTS: &[(&str, Test)] = &[
     ("traffic_leaves_the_leader_and_then_a_node_without_a_quorum", without_quorum),
     ("a_node_without_its_agent_or_its_servers_keeps_its_traffic", alive),
     ("a_service_keeps_its_last_endpoints_and_a_flapping_node_returns_last", suspicion),
+    ("a_dead_node_stays_avoided_after_a_blackout_a_restart_and_its_deletion", stays_avoided),
 ];
 
 const STICKY: &str = "10.96.0.81:80";
@@ -130,4 +131,24 @@ fn suspicion(host: &Host) -> Result<()> {
     fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
     ensure!(!run(host, "get events")?.contains("NodeUnreachable"), "a node that the server reaches was marked");
     Ok(())
+}
+
+fn stays_avoided(host: &Host) -> Result<()> {
+    let mut fleet = Fleet::start(host, (1, ""), (2, ""))?;
+    apply(host, &[service("headless", json!({ "clusterIP": "None" }))])?;
+    fleet.serve(&[1, 2])?;
+    fleet.machines.iter_mut().try_for_each(|machine| machine.power_off())?;
+    (0..2).try_for_each(|machine| fleet.power_on(machine))?;
+    fleet.wait_unreachable(2)?;
+    fleet.wait_for_backends(1, WEB, &[1])?;
+    let network = fleet.machines[1].network()?;
+    let disturb = || {
+        fleet.restart(1, Signal::SIGTERM)?;
+        inside(&network, || resolve("headless", 1))?;
+        let cidr = run(host, "get node m2 -o jsonpath={.spec.podCIDR}")?;
+        run(host, "delete node m2")?;
+        wait("the route is removed", || fleet.machines[1].shell(&format!("[ -z \"$(ip route show {cidr})\" ]")))?;
+        fleet.wait_for_backends(1, WEB, &[1])
+    };
+    without_failures(&network, || resolve("headless", 1), disturb)
 }

@@ -20,7 +20,7 @@ use nix::{
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("network_faults_and_power_cuts_silence_a_node_until_undone", faults_silence_a_node),
-    ("scenario_file_checks_limits_and_undoes_its_fault_on_sigterm", scenario_file),
+    ("scenario_file_checks_limits_and_undoes_its_fault_on_a_signal", scenario_file),
 ];
 
 fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
@@ -98,7 +98,8 @@ fn scenario_file(host: &Host) -> Result<()> {
     let marker = host.state().join("nodes/agent-1/stopped");
     let mut run = host.command(RUN).spawn()?;
     let cut = eventually(DEADLINE, "the power is cut", || Ok(marker.exists().then_some(())));
-    kill(Pid::from_raw(run.id().try_into()?), Signal::SIGTERM)?;
+    let cut = cut.and_then(|()| refused(host, RUN, "another scenario is running"));
+    kill(Pid::from_raw(run.id().try_into()?), Signal::SIGHUP)?;
     let status = run.wait()?;
     cut?;
     ensure!(status.code() == Some(1) && report("junit.xml")?.contains("interrupted"), "{status}");

@@ -17,6 +17,7 @@ use kontiki_deploy::{
     output,
 };
 use kontiki_node::cluster::status;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Subcommands of `kontiki chaos`.
 #[derive(clap::Subcommand)]
@@ -71,6 +72,9 @@ pub fn run(command: Command) -> Result<ExitCode> {
     let cancel = runtime.block_on(async { super::until_signal() })?;
     let (cluster, observe) = (arguments.name, status::local::sample);
     let passed = if let Some(scenario) = file {
+        // A dropped SSH session must not leave the fault in place.
+        let (mut hangup, stop) = (runtime.block_on(async { signal(SignalKind::hangup()) })?, cancel.clone());
+        runtime.spawn(async move { hangup.recv().await.inspect(|()| stop.cancel()) });
         let options =
             custom::Options { cluster, report_dir: arguments.report_dir, observe, is_healthy, leader: status::local::leader };
         custom::run(&scenario, &options, &cancel)?

@@ -4,6 +4,7 @@
 
 mod machine;
 mod ring;
+mod saved;
 #[cfg(test)]
 mod simulation;
 mod sockets;
@@ -16,6 +17,7 @@ use std::{
 };
 
 pub use self::{
+    saved::Saved,
     sockets::PORT,
     thread::{Options, run},
 };
@@ -47,7 +49,7 @@ pub struct Verdicts {
 }
 
 /// The nodes whose endpoints get no new connections.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Unreachable {
     /// Their names.
     pub names: BTreeSet<String>,

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    io,
     net::Ipv4Addr,
     path::PathBuf,
     time::{Duration, Instant},
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{
-    Members, Verdicts,
+    Members, Saved, Verdicts,
     machine::{Detector, TICK},
     sockets::{PORT, Sockets},
 };
@@ -28,36 +28,38 @@ pub struct Options {
     pub has_pods: watch::Receiver<bool>,
     /// Keeps the verdicts across a restart of the agent. It must not survive a reboot.
     pub state_file: PathBuf,
-    /// Receives the verdicts.
-    pub verdicts: watch::Sender<Verdicts>,
+    /// Keeps the peers that have responded across a reboot, so that one that stays off after a blackout gets a verdict.
+    pub peers_file: PathBuf,
+    /// Receives the verdicts; `None` before the first.
+    pub verdicts: watch::Sender<Option<Verdicts>>,
     /// Receives the error if the sockets cannot be opened.
     pub failures: Failures,
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
-    verified: Vec<Ipv4Addr>,
     unreachable: BTreeSet<Ipv4Addr>,
     has_run_pods: bool,
 }
 
 /// Starts the thread.
 pub fn run(mut options: Options) -> io::Result<()> {
-    let saved = fs::read(&options.state_file).ok();
-    let mut state: State = saved.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let (mut state, mut verified) = (Saved::read(&options.state_file), Saved::read(&options.peers_file));
     let work = move || {
         while options.members.has_changed().is_ok() {
             let own = options.members.borrow().as_ref().map(|members| members.own);
             match own.map(|own| (own, Sockets::bind(own))) {
-                Some((own, Ok(sockets))) => options.detect(own, &sockets, &mut state),
-                // The pod network reports a missing address.
-                Some((own, Err(error))) if error.kind() != io::ErrorKind::AddrNotAvailable => {
-                    let failure = format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
-                    drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
+                Some((own, Ok(sockets))) => options.detect(own, &sockets, &mut state, &mut verified),
+                Some((own, Err(error))) => {
+                    // The pod network reports a missing address.
+                    if error.kind() != io::ErrorKind::AddrNotAvailable {
+                        let failure = format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
+                        drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
+                    }
                     options.publish(Verdicts::default());
                     std::thread::sleep(SAVE_INTERVAL);
                 }
-                _ => std::thread::sleep(TICK / 4),
+                None => std::thread::sleep(TICK / 4),
             }
         }
     };
@@ -66,9 +68,9 @@ pub fn run(mut options: Options) -> io::Result<()> {
 
 impl Options {
     /// Returns when the node's address changes or the agent stops.
-    fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut State) {
+    fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut Saved<State>, verified: &mut Saved<Vec<Ipv4Addr>>) {
         self.failures.clear(Part::Detector);
-        let mut detector = Detector::new(own, state.verified.iter().copied().collect(), &state.unreachable, rand::random());
+        let mut detector = Detector::new(own, verified.iter().copied().collect(), &state.unreachable, rand::random());
         let (start, mut next_tick, mut next_save, mut mtu) = (Instant::now(), Duration::ZERO, Duration::ZERO, 0);
         self.members.mark_changed();
         while let Ok(has_changed) = self.members.has_changed() {
@@ -83,9 +85,11 @@ impl Options {
             if now >= next_tick {
                 detector.tick(now);
                 next_tick = now + TICK;
-                if self.publish(detector.verdicts()) || now >= next_save {
+                let verdicts = detector.verdicts();
+                if self.publish(verdicts.clone()) || now >= next_save {
                     next_save = now + SAVE_INTERVAL;
-                    self.save(&detector, state);
+                    state.set(State { unreachable: verdicts.unreachable, has_run_pods: !detector.is_booting });
+                    verified.set(detector.verified().collect());
                 }
             }
             detector.outbox.drain(..).for_each(|(to, packet)| sockets.send(to, packet, mtu));
@@ -94,17 +98,6 @@ impl Options {
 
     /// Returns whether the verdicts have changed.
     fn publish(&self, verdicts: Verdicts) -> bool {
-        self.verdicts.send_if_modified(|current| std::mem::replace(current, verdicts) != *current)
-    }
-
-    /// A torn file is ignored at the next start.
-    fn save(&self, detector: &Detector, saved: &mut State) {
-        let unreachable = self.verdicts.borrow().unreachable.clone();
-        let state = State { verified: detector.verified().collect(), unreachable, has_run_pods: !detector.is_booting };
-        if std::mem::replace(saved, state) != *saved
-            && let Err(error) = fs::write(&self.state_file, serde_json::json!(saved).to_string())
-        {
-            tracing::warn!(path = %self.state_file.display(), %error, "cannot save the failure detector's state");
-        }
+        self.verdicts.send_if_modified(|current| current.replace(verdicts) != *current)
     }
 }

@@ -36,6 +36,9 @@ const POLL: Duration = Duration::from_millis(20);
 /// Table of the rules that isolate a node.
 const TABLE: &str = "kontiki-isolated";
 
+/// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no new connections.
+pub const AVOIDED_FILE: &str = "unreachable.json";
+
 /// A share from 0% to 100%, in basis points (0.01%).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Percent(u16);
@@ -189,6 +192,13 @@ fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
 /// The network namespace of a running node.
 pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
     Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
+}
+
+/// Whether a node sends no new connections to `peer`, as while that is damped after earlier faults.
+pub(super) fn avoids(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
+    let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?)).unwrap_or_default();
+    Ok(serde_json::from_slice::<serde_json::Value>(&text)
+        .is_ok_and(|avoided| avoided["names"].as_array().is_some_and(|names| names.contains(&peer.into()))))
 }
 
 fn init(paths: &Paths, node: &Node) -> Result<i32> {

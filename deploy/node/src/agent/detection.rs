@@ -1,18 +1,23 @@
 //! Connects the failure detector to the pod network, the proxy, the API client and the failover controller.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result};
 use kontiki_api::resources::NODES;
 use kontiki_client::{Client, Patch, https::HttpsTransport};
 use kontiki_controllers::failover::{REPORT, Report};
+use kontiki_deploy::local::faults::AVOIDED_FILE;
 use kontiki_kubelet::network::routes::{
     self,
     probe::{Outcome, Targets},
     publish,
 };
 use kontiki_proxy::{
-    detector::{self, Members, Unreachable, Verdicts},
+    detector::{self, Members, Saved, Unreachable, Verdicts},
     failures::Failures,
 };
 use serde_json::{Value, json};
@@ -23,7 +28,10 @@ use super::Options;
 use crate::cluster::sleep_with_jitter;
 
 /// In the run directory.
-pub(crate) const STATE_FILE: &str = "detector.json";
+pub(crate) const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
+const STATE_FILE: &str = "detector.json";
+/// How long an unreachable node stays avoided after its Node was deleted. Its pods are garbage-collected within 80 s.
+const DELETED_TTL: Duration = Duration::from_mins(3);
 /// The size of large probes if the path's MTU is not checked. Every IPv4 network carries it.
 const MTU_MIN: u32 = 576;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,18 +53,26 @@ pub(super) struct Detection {
 impl Detection {
     /// Runs the detector in the background until `cancel`.
     pub fn start(self, options: &Options, cancel: &CancellationToken) -> Result<()> {
-        let (members, (sender, verdicts)) = (watch::Sender::default(), watch::channel(Verdicts::default()));
+        let (members, (sender, verdicts)) = (watch::Sender::default(), watch::channel(None));
         let detector = detector::Options {
             members: members.subscribe(),
             has_pods: self.has_pods.clone(),
             state_file: options.run_dir.join(STATE_FILE),
+            peers_file: super::checkpoint_directory(&options.data_dir).join("peers.json"),
             verdicts: sender,
             failures: self.failures.clone(),
         };
         detector::run(detector).context("start the failure detector")?;
+        // The proxy writes its rules before the detector's first tick.
+        let mut avoided = Saved::<Unreachable>::read(&options.run_dir.join(AVOIDED_FILE));
+        if options.disabled.failure_detection {
+            avoided.set(Unreachable::default());
+        }
+        self.transport.disconnect_from(&avoided.addresses);
+        self.unreachable.send_replace(Arc::new(Unreachable::clone(&avoided)));
         let report = watch::Sender::new((!options.disabled.failure_detection).then(Report::new));
         let reporter = send_reports(self.client.clone(), options.node_name.clone(), report.subscribe());
-        let work = futures::future::join(reporter, self.forward(members, verdicts, report));
+        let work = futures::future::join(reporter, self.forward(avoided, members, verdicts, report));
         tokio::spawn(cancel.clone().run_until_cancelled_owned(work));
         Ok(())
     }
@@ -64,46 +80,57 @@ impl Detection {
     /// `report` holds `None` if failure detection is disabled.
     async fn forward(
         self,
+        mut avoided: Saved<Unreachable>,
         members: watch::Sender<Option<Members>>,
-        mut verdicts: watch::Receiver<Verdicts>,
+        mut verdicts: watch::Receiver<Option<Verdicts>>,
         report: watch::Sender<Option<Report>>,
     ) {
-        let mut targets = self.pod_network.targets.subscribe();
+        let (mut targets, mut deleted) = (self.pod_network.targets.subscribe(), BTreeMap::new());
         loop {
-            if let (Some(targets), verdicts) = (&*targets.borrow(), verdicts.borrow().clone()) {
+            let current = verdicts.borrow().clone();
+            if let Some(targets) = &*targets.borrow() {
                 let (peers, mtu) = (targets.peers.keys().copied().collect(), targets.mtu.unwrap_or(MTU_MIN) as usize);
                 publish(&members, Some(Members { own: targets.own, peers, mtu }));
-                if report.borrow().is_some() {
-                    self.avoid(unreachable_nodes(targets, &verdicts));
-                    publish(&report, Some(lost_nodes(targets, &verdicts)));
+                if let Some(verdicts) = current.as_ref().filter(|_| report.borrow().is_some()) {
+                    deleted = deleted_nodes(targets, &avoided, &deleted, Instant::now());
+                    self.avoid(unreachable_nodes(targets, verdicts, &deleted), &mut avoided);
+                    publish(&report, Some(lost_nodes(targets, verdicts)));
                 }
+            }
+            if let Some(Verdicts { echo, failed_paths, .. }) = current {
+                publish(&self.pod_network.outcome, Outcome { echo: Some(echo), failed_paths });
             }
             tokio::select! {
                 _ = targets.changed() => {}
-                Ok(()) = verdicts.changed() => {
-                    let Verdicts { echo, failed_paths, .. } = verdicts.borrow().clone();
-                    publish(&self.pod_network.outcome, Outcome { echo: Some(echo), failed_paths });
-                }
+                Ok(()) = verdicts.changed() => {}
+                () = tokio::time::sleep(DELETED_TTL), if !deleted.is_empty() => {}
             }
         }
     }
 
-    fn avoid(&self, nodes: Unreachable) {
-        let previous = Arc::clone(&self.unreachable.borrow());
-        nodes
-            .names
-            .difference(&previous.names)
-            .for_each(|node| tracing::warn!(node, "node is unreachable; avoiding its endpoints"));
-        previous.names.difference(&nodes.names).for_each(|node| tracing::info!(node, "node is reachable again"));
-        self.transport.disconnect_from(&(&nodes.addresses - &previous.addresses));
-        publish(&self.unreachable, Arc::new(nodes));
+    fn avoid(&self, nodes: Unreachable, avoided: &mut Saved<Unreachable>) {
+        for node in nodes.names.difference(&avoided.names) {
+            tracing::warn!(node, "node is unreachable; avoiding its endpoints");
+        }
+        avoided.names.difference(&nodes.names).for_each(|node| tracing::info!(node, "node is reachable again, or was deleted"));
+        self.transport.disconnect_from(&(&nodes.addresses - &avoided.addresses));
+        publish(&self.unreachable, Arc::new(nodes.clone()));
+        avoided.set(nodes);
     }
 }
 
-fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts) -> Unreachable {
+/// The avoided nodes that cannot be probed any more, and since when.
+type Deleted = BTreeMap<String, Instant>;
+
+fn deleted_nodes(targets: &Targets, avoided: &Unreachable, known: &Deleted, now: Instant) -> Deleted {
+    let deleted = avoided.names.iter().filter(|name| targets.peers.values().all(|peer| peer.name != **name));
+    deleted.map(|name| (name.clone(), *known.get(name).unwrap_or(&now))).filter(|(_, since)| now < *since + DELETED_TTL).collect()
+}
+
+fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts, deleted: &Deleted) -> Unreachable {
     let nodes = || verdicts.unreachable.iter().filter_map(|address| targets.peers.get(address));
     Unreachable {
-        names: nodes().map(|node| node.name.clone()).collect(),
+        names: nodes().map(|node| &node.name).chain(deleted.keys()).cloned().collect(),
         addresses: nodes().flat_map(|node| node.addresses.clone()).collect(),
     }
 }

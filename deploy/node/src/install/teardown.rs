@@ -126,8 +126,9 @@ async fn remove_node(layout: &Layout, state: Option<&State>, progress: Progress)
     mounts::unmount_node(layout)?;
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
+    files.extend(detection::FILES.map(|name| layout.run_dir.join(name)));
     // The sandboxes go last: without them, a repeated attempt would skip this function.
-    files.extend([layout.run_dir.join(detection::STATE_FILE), layout.run_dir.join("program"), sandboxes]);
+    files.extend([layout.run_dir.join("program"), sandboxes]);
     mounts::remove_all(&files)?;
     remove_if_empty(&layout.run_dir);
     Ok(())

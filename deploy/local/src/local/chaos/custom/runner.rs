@@ -60,6 +60,9 @@ struct Runner<'a> {
 pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let paths = Paths::new(&options.cluster)?;
     let cluster = Cluster { spec: provision::read_spec(&paths)?, paths, namespace: scenario.namespace.clone() };
+    let lock = cluster.paths.root().join("chaos.lock");
+    let lock = fs::File::create(&lock).with_context(|| format!("create {}", lock.display()))?;
+    ensure!(lock.try_lock().is_ok(), "another scenario is running on cluster {}", options.cluster);
     // Each request in flight holds a socket.
     kontiki_kubelet::open_files::raise().context("raise the limit on open files")?;
     let mut runner =
@@ -160,6 +163,13 @@ impl Runner<'_> {
 
     fn inject(&mut self, fault: &Fault, victim: &Node, endpoints: &[Endpoint], before: &Observed) -> Result<()> {
         let (action, undo) = fault.actions()?;
+        // A fault of a node that gets no traffic would pass every limit.
+        self.wait(START_DEADLINE, || {
+            for node in self.cluster.spec.nodes() {
+                ensure!(!faults::avoids(&self.cluster.paths, &node, &victim.name)?, "{} cannot reach {}", node.name, victim.name);
+            }
+            Ok(())
+        })?;
         let probers = endpoints.iter().map(|endpoint| self.start_probe(endpoint, victim)).collect::<Result<Vec<_>>>()?;
         let pods = self.wait(START_DEADLINE, || {
             probers.iter().try_for_each(|prober| prober.check_steady(Duration::ZERO, prober.probe.distinct_responses))?;

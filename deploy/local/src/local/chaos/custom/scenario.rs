@@ -202,7 +202,7 @@ impl Fault {
         ensure!(self.share.is_none() || matches!(inject, Action::Loss(_)), "share: applies only to loss");
         ensure!(self.repeat.is_none_or(|count| (1..=1000).contains(&count)), "repeat: must be from 1 to 1000");
         if undo.is_some() {
-            ensure!(!self.duration.is_zero(), "duration: required for {}", self.kind);
+            ensure!(!self.duration.is_zero(), "duration: {} needs one above 0s", self.kind);
         } else {
             ensure!(
                 self.duration.is_zero() && !self.until_recovered,
@@ -234,7 +234,7 @@ fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(deserializer: D) -> Re
         let duration = text.parse::<SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
         duration
             .filter(|duration| *duration <= Duration::from_hours(1))
-            .ok_or_else(|| format!("{text:?} is not a duration from 0s to 1h"))
+            .ok_or_else(|| format!("{text:?} is not a duration with a unit, such as 10s, of at most 1h"))
     });
     deserializer.deserialize_str(parser).map(T::from)
 }

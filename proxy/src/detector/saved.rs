@@ -1,0 +1,40 @@
+//! A small value that is mirrored in a JSON file. Writes are not synced, and a missing or torn file yields the default.
+
+use std::{
+    fs,
+    ops::Deref,
+    path::{Path, PathBuf},
+};
+
+use serde::{Serialize, de::DeserializeOwned};
+
+/// Dereferences to the value.
+pub struct Saved<T> {
+    path: PathBuf,
+    value: T,
+}
+
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
+    /// Starts with the value of the previous process.
+    pub fn read(path: &Path) -> Self {
+        let value = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self { path: path.to_owned(), value: value.unwrap_or_default() }
+    }
+
+    /// Writes the file if the value differs. A failure is logged.
+    pub fn set(&mut self, value: T) {
+        if std::mem::replace(&mut self.value, value) != self.value
+            && let Err(error) = fs::write(&self.path, serde_json::json!(self.value).to_string())
+        {
+            tracing::warn!(path = %self.path.display(), %error, "cannot save the failure detector's state");
+        }
+    }
+}
+
+impl<T> Deref for Saved<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
