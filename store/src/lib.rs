@@ -3,6 +3,7 @@
 //! Serves etcd's requests and watches, in process through [`kv::Kv`] or over gRPC. It does not depend on Kubernetes. Start
 //! reading at `kv`, then `mvcc`, then `service`.
 //! Invariant: every acknowledged write is on the disks of a quorum, and every member applies the same log to the same state.
+#![warn(missing_docs)]
 
 pub mod address;
 pub mod auth;
@@ -39,7 +40,7 @@ pub use service::options::{AutoCompaction, ClusterState};
 pub use service::{Environment, Handle, Options, Service, StartError};
 pub use tls::{ClientFiles, TlsFiles};
 
-// Aliases that keep the earlier public paths working.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::address as place;
 #[doc(hidden)]
@@ -47,8 +48,8 @@ pub use self::coalescing as gathering;
 #[doc(hidden)]
 pub use self::{address::Place, service::Surroundings};
 
-/// The etcd release whose API is served; clients switch features on by it.
+/// The etcd release whose API is served. Clients use it for feature detection.
 pub const ETCD_VERSION: &str = "3.6.14";
 
-/// The line of that release.
+/// The major and minor version of `ETCD_VERSION`.
 pub const API_VERSION: &str = "3.6";

@@ -8,6 +8,7 @@
 //!
 //! Start at [`client`], then read [`reflector`] and [`queue`], which every controller combines. [`grpc`] is a separate client of
 //! the gRPC API, for programs outside the cluster's own components.
+#![warn(missing_docs)]
 
 pub mod client;
 pub mod error;
