@@ -18,9 +18,9 @@ use crate::{
     watch::{WatchParams, WatchStream},
 };
 
-/// How long a request that is no watch may take.
+/// Deadline of a non-watch request, including retries.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// How often a request is sent again that a server had no room for.
+/// Maximum number of retries after 429 responses.
 const RETRIES_MAX: usize = 10;
 
 /// A client of one cluster with one identity. Cheap to clone.
@@ -31,13 +31,13 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that names itself `user_agent` over that transport.
+    /// Creates a client that sends `user_agent` as its `User-Agent` header.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, user_agent: &str) -> Self {
         Self { transport, user_agent: user_agent.into() }
     }
 
-    /// The same client over another transport, which is made of this one's.
+    /// Returns a copy of this client with its transport wrapped by `transport`.
     pub(crate) fn over(&self, transport: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>) -> Self {
         Self { transport: transport(Arc::clone(&self.transport)), user_agent: Arc::clone(&self.user_agent) }
     }
@@ -47,7 +47,7 @@ impl Client {
         Ok(Self::new(Arc::new(crate::https::HttpsTransport::new(config)?), user_agent))
     }
 
-    /// Reads one object. `namespace` is empty for resources without namespaces.
+    /// Reads one object. `namespace` is empty for cluster-scoped resources.
     pub async fn get<T: DeserializeOwned>(&self, key: ResourceKey, namespace: &str, name: &str) -> Result<T, Error> {
         self.decoded(Method::GET, path_of(key, namespace, name)?, "", Bytes::new()).await
     }
@@ -64,7 +64,7 @@ impl Client {
         self.decoded(Method::GET, path, "", Bytes::new()).await
     }
 
-    /// Reads a list; an empty `namespace` means all of them.
+    /// Lists objects; an empty `namespace` means all namespaces.
     pub async fn list<T: DeserializeOwned>(
         &self,
         key: ResourceKey,
@@ -125,7 +125,7 @@ impl Client {
         self.decoded(Method::PUT, path, JSON, body).await
     }
 
-    /// Changes an object or one of its subresources.
+    /// Patches an object or one of its subresources.
     pub async fn patch<T: DeserializeOwned>(
         &self,
         key: ResourceKey,
@@ -143,7 +143,7 @@ impl Client {
         self.decoded(Method::PATCH, path, patch.content_type(), body).await
     }
 
-    /// Deletes an object. That it is there until its finalizers or its grace period end is no error.
+    /// Deletes an object. Does not wait for its finalizers or grace period.
     pub async fn delete(&self, key: ResourceKey, namespace: &str, name: &str, options: &DeleteOptions) -> Result<(), Error> {
         let path = path_of(key, namespace, name)?;
         let body = encode(&path, options)?;
@@ -164,7 +164,7 @@ impl Client {
         self.decoded(Method::POST, path, JSON, body).await
     }
 
-    /// Begins a watch.
+    /// Starts a watch. The stream does not resume; see [`crate::list_watch`] for that.
     pub async fn watch(&self, key: ResourceKey, namespace: &str, params: &WatchParams) -> Result<WatchStream, Error> {
         let path = with_query(collection_of(key, namespace)?, &params.query());
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
@@ -174,8 +174,8 @@ impl Client {
         Ok(WatchStream::new(path, response.into_body()))
     }
 
-    /// Sends any request and returns the body of a successful answer. A server that has no room for it and says when to come
-    /// again is asked again then, as long as there is time.
+    /// Sends an arbitrary request and returns the body of a successful response. A 429 with `Retry-After` is retried after that
+    /// delay, within the request's deadline.
     pub async fn request(&self, method: Method, path: String, content_type: &str, body: Bytes) -> Result<Bytes, Error> {
         let (deadline, mut retries) = (Instant::now() + REQUEST_DEADLINE, 0);
         loop {
@@ -236,11 +236,11 @@ impl Client {
 
 const JSON: &str = "application/json";
 
-/// What is escaped of a name in a path.
+/// Characters that are percent-encoded in a path segment.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 
-/// A name as a part of a path, or why it can be none. Names come from what any user writes, as an owner's does, and must lead
-/// nowhere else: no name at all would lead to the whole collection, and servers take an escaped slash for a slash.
+/// Percent-encodes a name as a path segment, or returns why it is invalid. Names are untrusted input, as in owner references, and
+/// must not address another path: an empty name would address the collection, and servers treat `%2F` as a slash.
 pub fn path_segment(name: &str) -> Result<Cow<'_, str>, String> {
     if name.contains('/') || matches!(name, "" | "." | "..") {
         return Err(format!("invalid resource name {name:?}"));
@@ -285,7 +285,7 @@ async fn collect(path: &str, body: ResponseBody) -> Result<Bytes, Error> {
     }
 }
 
-/// The Status in the answer, or one made from its head where the body is none.
+/// Converts a failed response to an error. If the body is not a Status, one is built from the status code and `Retry-After`.
 async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
     let code = response.status();
     let pause = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
@@ -317,7 +317,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers with what it was asked for.
+    /// Responds with the request's URI.
     struct Echo;
 
     #[async_trait]
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_leads_to_its_object_and_nowhere_else() {
+    async fn names_are_escaped_and_path_traversal_is_rejected() {
         let client = Client::new(Arc::new(Echo), "test");
         for (name, sent) in [("a-b.c:d", "a-b.c:d"), ("a b", "a%20b"), ("a?b#c", "a%3Fb%23c"), ("a%2Flog", "a%252Flog")] {
             assert_eq!(client.get::<String>(PODS, "n", name).await.unwrap(), format!("/api/v1/namespaces/n/pods/{sent}"));
@@ -341,12 +341,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_names_nothing_deletes_nothing() {
+    async fn delete_with_empty_name_is_rejected() {
         let answer = Client::new(Arc::new(Echo), "test").delete(PODS, "n", "", &DeleteOptions::default()).await;
         assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
     }
 
-    /// Has no room for the first requests, and says so in plain words as kube-apiserver does.
+    /// Rejects the first `refusals` requests with a 429 whose body is not a Status, as kube-apiserver does.
     struct Busy {
         refusals: usize,
         pause: Option<u32>,
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_server_is_asked_again_when_it_says_but_not_for_ever() {
+    async fn throttled_requests_honour_retry_after_with_bounded_retries() {
         for (refusals, pause, wanted) in [
             (2, Some(3), (None, 3, 6)),
             (99, None, (Some(429), 1, 0)),

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use kontiki_api::status::Status;
 
-/// Why a request had no result.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server answered with a failure.
+    /// The server returned an error response.
     #[error("{0}")]
     Status(Box<Status>),
     /// No server could be reached, or the connection broke.
@@ -17,33 +17,33 @@ pub enum Error {
         method: String,
         /// Path of the request.
         path: String,
-        /// What went wrong.
+        /// The underlying error's message.
         message: String,
     },
-    /// The server did not answer in time: the request may or may not have taken effect.
+    /// The server did not respond in time: the request may or may not have taken effect.
     #[error("{method} {path}: no response within {deadline:?}")]
     Timeout {
         /// HTTP method.
         method: String,
         /// Path of the request.
         path: String,
-        /// How long was waited.
+        /// The timeout that elapsed.
         deadline: Duration,
     },
-    /// The answer is not what was asked for.
+    /// The response body could not be read or decoded.
     #[error("cannot decode the response to {path}: {message}")]
     Decode {
         /// Path of the request.
         path: String,
-        /// What is wrong with it.
+        /// The read or decoding error.
         message: String,
     },
-    /// The request could not be made.
+    /// The request could not be built and was not sent.
     #[error("cannot encode the request for {path}: {message}")]
     Encode {
         /// Path of the request.
         path: String,
-        /// What is wrong with it.
+        /// The validation or encoding error.
         message: String,
     },
     /// Keys, certificates or addresses that cannot be used.
@@ -52,7 +52,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The server's answer, if there was one.
+    /// The Kubernetes Status, if the server returned an error.
     #[must_use]
     pub fn status(&self) -> Option<&Status> {
         match self {
@@ -83,7 +83,7 @@ impl Error {
         self.has_reason("AlreadyExists")
     }
 
-    /// 422 for a patch that names another UID than the object has: the one that was meant is gone, and another has its name.
+    /// 422 for a patch whose UID does not match: the object was deleted and recreated under the same name.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         self.status()
@@ -97,13 +97,13 @@ impl Error {
         self.status().is_some_and(|status| status.code == 410)
     }
 
-    /// 429: nothing was done. When to come again, if the server says so.
+    /// The retry delay of a 429 response, if it has one. Such a request was not processed.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         let seconds = self.status().filter(|status| status.code == 429)?.details.as_ref()?.retry_after_seconds;
         (seconds > 0).then(|| Duration::from_secs(u64::from(seconds)))
     }
 
-    /// 403 because the namespace is being removed: nothing more will succeed there.
+    /// 403 because the namespace is terminating; retrying cannot succeed.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {
         self.status()

@@ -27,34 +27,35 @@ use crate::{
     transport::{ResponseBody, Transport},
 };
 
-/// How long a connection to one server may take to come about.
+/// Timeout of the TCP connect to one server.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// How long it may take until it is of use: the kernel accepts connections for a process that stands still.
+/// Timeout that includes the TLS handshake: the kernel accepts TCP connections even for a stalled process.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
-/// A dead peer is noticed after two of these.
+/// Keep-alive interval and timeout; a dead peer is detected after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Idle connections are closed after this.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// How to reach a cluster over the network, and as whom.
+/// The server addresses and credentials of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct HttpsConfig {
     /// Addresses, such as `https://10.0.0.1:6443`.
     pub servers: Vec<String>,
-    /// Authorities to trust, PEM.
+    /// Trusted CA certificates, in PEM.
     pub authority_pem: String,
-    /// Who has the client's certificate, asked at each handshake: [`identity`], or whoever reads it again when it is renewed.
+    /// Resolves the client certificate at each handshake: [`identity`] for a static one, or a resolver that reloads it on
+    /// renewal.
     pub identity: Option<Arc<dyn ResolvesClientCert>>,
-    /// File with a bearer token; read again for each request, as it is renewed.
+    /// File with a bearer token. It is read for each request, to pick up rotation.
     pub token_file: Option<PathBuf>,
 }
 
 type Connector = HttpsConnector<HttpConnector>;
 type Connecting = <Connector as Service<Uri>>::Future;
-/// Connects within a time.
+/// A connector bounded by `HANDSHAKE_DEADLINE`.
 type InTime = MapFuture<Connector, fn(Connecting) -> Connecting>;
 
-/// Connections that are kept, and the certificate that they begin with.
+/// A connection pool, and the client certificate that was current when it was created.
 struct Pool {
     client: Client<InTime, Full<Bytes>>,
     certificate: Option<Arc<CertifiedKey>>,
@@ -71,7 +72,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Execut
     }
 }
 
-/// Connections to a cluster.
+/// A [`Transport`] with pooled HTTPS connections to a cluster's API servers.
 pub struct HttpsTransport {
     connector: Connector,
     identity: Option<Arc<dyn ResolvesClientCert>>,
@@ -94,7 +95,7 @@ impl Pool {
     }
 }
 
-/// What a handshake would show now.
+/// Returns the client certificate that a new handshake would present.
 fn shown(identity: Option<&Arc<dyn ResolvesClientCert>>) -> Option<Arc<CertifiedKey>> {
     identity?.resolve(&[], &[])
 }
@@ -107,7 +108,7 @@ fn in_time(connecting: Connecting) -> Connecting {
 }
 
 impl HttpsTransport {
-    /// Checks the configuration; connects to nothing yet.
+    /// Validates the configuration. The first request connects.
     pub fn new(config: HttpsConfig) -> Result<Self, Error> {
         let servers = Servers::parse(&config.servers)?;
         let mut connector = HttpConnector::new();
@@ -124,14 +125,14 @@ impl HttpsTransport {
         Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
     }
 
-    /// Replaces the list of servers. Requests that are under way keep the old one.
+    /// Replaces the list of servers. In-flight requests keep the old one.
     pub fn set_servers(&self, servers: &[String]) -> Result<(), Error> {
         self.servers.replace(Servers::parse(servers)?);
         Ok(())
     }
 
-    /// Leaves the servers at these addresses without waiting for a keep-alive timeout, if another server remains. That closes all
-    /// connections, so requests and watches in progress fail with a transport error.
+    /// Fails over from the servers at these addresses without waiting for a keep-alive timeout, if another server remains. That
+    /// closes all connections, so in-flight requests and watches fail with a transport error.
     pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
         if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address))) {
             let fresh = Pool::new(self.connector.clone(), shown(self.identity.as_ref()), Executor::default());
@@ -139,7 +140,7 @@ impl HttpsTransport {
         }
     }
 
-    /// Other connections than these, if they would begin with another certificate.
+    /// Returns a replacement for the pool `used`, or `None` if it is current and the client certificate is unchanged.
     fn renewed(&self, used: &Arc<Pool>) -> Option<Arc<Pool>> {
         let mut pool = self.pool.lock();
         if Arc::ptr_eq(&pool, used) {
@@ -159,7 +160,7 @@ impl HttpsTransport {
             let current = pool.executor.0.is_cancelled().then(|| Arc::clone(&self.pool.lock()));
             let asked = current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
             async move {
-                // Who cannot be connected to has not seen the request.
+                // After a connect error, the server cannot have received the request.
                 asked.await.map_err(|error| Unanswered { was_sent: !error.is_connect(), message: describe(&error) })
             }
         };
@@ -176,7 +177,7 @@ impl HttpsTransport {
     }
 }
 
-/// A certificate chain and its key, PEM, that stay as they are.
+/// Builds a static client identity from a PEM certificate chain and private key.
 pub fn identity(certificate: &str, key: &str) -> Result<Arc<dyn ResolvesClientCert>, Error> {
     let wrong = |what: &str, error: &dyn std::fmt::Display| Error::Configuration(format!("{what}: {error}"));
     let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
@@ -199,7 +200,7 @@ fn tls_config(config: &HttpsConfig) -> Result<rustls::ClientConfig, Error> {
         .with_root_certificates(roots);
     let Some(identity) = &config.identity else { return Ok(builder.with_no_client_auth()) };
     let mut tls = builder.with_client_cert_resolver(Arc::clone(identity));
-    // A session that is taken up again keeps the certificate that it began with, renewed or not.
+    // A resumed session would keep its original client certificate after a renewal.
     tls.resumption = Resumption::disabled();
     Ok(tls)
 }
@@ -213,7 +214,7 @@ impl Transport for HttpsTransport {
         }
         let pool = Arc::clone(&self.pool.lock());
         let mut response = self.ask(&pool, &head, &body).await?;
-        // A connection keeps the certificate that it began with, and lives longer than some of them.
+        // A connection keeps the certificate from its handshake, which may have expired since.
         if response.status() == StatusCode::UNAUTHORIZED
             && let Some(renewed) = self.renewed(&pool)
         {
@@ -223,7 +224,7 @@ impl Transport for HttpsTransport {
     }
 }
 
-/// The whole chain of causes: the outermost says only that a connection failed.
+/// Formats the whole error chain: the outermost error reports only that the connection failed.
 fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -252,7 +253,7 @@ mod tests {
 
     type Certificate = Arc<Mutex<Arc<CertifiedKey>>>;
 
-    /// A certificate that somebody renews.
+    /// A client certificate that the test can replace.
     #[derive(Debug)]
     struct Own(Certificate);
 
@@ -274,7 +275,7 @@ mod tests {
         Arc::new(CertifiedKey::from_der(vec![certificate.der().clone()], key, &provider).unwrap())
     }
 
-    /// Answers who shows the certificate that is good now, and nobody else.
+    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to others.
     async fn serve(listener: TcpListener, tls: TlsAcceptor, good: Certificate) {
         while let Ok((stream, _)) = listener.accept().await {
             let stream = tls.accept(stream).await.unwrap();
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_does_not_outlive_the_certificate_that_it_began_with() {
+    async fn reconnects_with_renewed_certificate_after_401() {
         let mut authority = CertificateParams::new(vec![]).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();

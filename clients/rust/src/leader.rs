@@ -23,26 +23,27 @@ pub use self::options::LeaderOptions;
 use self::tenure::{FencedTransport, Tenure};
 use crate::{client::Client, error::Error};
 
-/// What a candidate saw of the current claim, and when it first saw it so.
+/// The last observed version of the Lease, and when it was first observed.
 #[derive(Clone, Debug)]
 struct Seen {
     resource_version: String,
     holder: String,
-    /// How long it holds: another program's leader may act for longer than one of these without a renewal.
+    /// The Lease's own duration: another implementation's leader may use a longer one than this candidate.
     lasts: Duration,
     at: Instant,
 }
 
-/// What is to be written, and until when its holder may act: for others it counts from a moment after it was sent.
+/// A Lease to write, and the deadline until which its holder may act. Other candidates start their timers only after it is sent.
 struct Claim {
     lease: Value,
     until: Instant,
 }
 
-/// How long a leader that may not act waits for its Lease. After that it would know too little to go on.
+/// How long a suspended leader keeps trying to renew. After that, its state is too stale to resume.
 const SUSPENDED_MAX: Duration = Duration::from_secs(15);
 
-/// Campaigns until `cancel`; while leading, runs `lead` with a client that works, and a token that lives, as long as leadership.
+/// Runs for election until `cancel` is cancelled. For each term, calls `lead` with a client that works only during that term and
+/// a token that is cancelled when it ends.
 pub async fn run<F, Fut>(client: Client, options: LeaderOptions, cancel: CancellationToken, lead: F)
 where
     F: Fn(Client, CancellationToken) -> Fut,
@@ -57,10 +58,10 @@ where
         tracing::info!(lease = candidate.options.name, "leading");
         let leading = cancel.child_token();
         let tenure = Arc::new(Tenure::new(until, leading.clone()));
-        // A task of its own: however long the work computes, the Lease is renewed.
+        // Renew in a separate task, so that CPU-bound work cannot delay it.
         let mut renewal = JoinSet::new();
         renewal.spawn(candidate.clone().hold(Arc::clone(&tenure), leading.clone()));
-        // A task that was just spawned begins once its parent lets go of the thread.
+        // A newly spawned task does not start until its parent yields.
         tokio::task::yield_now().await;
         let client = candidate.client.over(|transport| Arc::new(FencedTransport { transport, tenure }));
         let work = lead(client, leading.clone());
@@ -71,10 +72,10 @@ where
         };
         leading.cancel();
         if !ended {
-            // What was begun under leadership may not go on without it.
+            // The work must not outlive leadership, so bound its shutdown.
             let _ = tokio::time::timeout(candidate.options.margin(), work).await;
         }
-        // Or it would take the Lease again that is given up now.
+        // Stop renewing first, or a renewal could reclaim the Lease while it is being released.
         renewal.shutdown().await;
         if cancel.is_cancelled() || ended {
             candidate.release().await;
@@ -91,12 +92,12 @@ struct Candidate {
     client: Client,
     options: LeaderOptions,
     seen: Option<Seen>,
-    /// How long the last claim took, with the look before it.
+    /// Latency of the last attempt, including the read before the write.
     took: Duration,
 }
 
 impl Candidate {
-    /// Returns once the lease is its own; until when it may act.
+    /// Waits until the Lease is acquired. Returns the deadline until which this candidate may act.
     async fn acquire(&mut self) -> Instant {
         let limit = self.options.attempt_max();
         loop {
@@ -110,7 +111,7 @@ impl Candidate {
         }
     }
 
-    /// Renews the lease, and ends the tenure once somebody else has it, or it could not be renewed for too long.
+    /// Keeps renewing the Lease. Ends the tenure when another candidate takes it or renewals have failed for too long.
     async fn hold(mut self, tenure: Arc<Tenure>, over: CancellationToken) {
         let _over = over.drop_guard();
         let limit = self.options.attempt_max();
@@ -125,7 +126,7 @@ impl Candidate {
         }
     }
 
-    /// Renews its own lease. False: it is or was somebody else's.
+    /// Renews the Lease. Returns false if it was deleted or its holder has changed.
     async fn renew(&mut self, tenure: &Tenure) -> Result<bool, Error> {
         let began = Instant::now();
         let lease: Value = match self.client.get(LEASES, &self.options.namespace, &self.options.name).await {
@@ -136,16 +137,16 @@ impl Candidate {
             return Ok(false);
         }
         let claim = self.claim(lease, false, began);
-        // Others may believe it before its answer comes.
+        // Other candidates may observe a shorter duration before the response arrives.
         tenure.shorten(claim.until);
         let until = claim.until;
-        // A conflict says only that there is a newer version, maybe its own that came late: the next attempt looks whose it is.
+        // A conflict may come from this candidate's own delayed write. The next attempt checks the holder.
         self.write(claim, began).await?;
         tenure.renew(until);
         Ok(true)
     }
 
-    /// Claims it, or takes it up again; until when it may act. `None`: somebody else holds it.
+    /// Acquires or reacquires the Lease. Returns the deadline for acting, or `None` if another candidate holds it.
     async fn try_acquire(&mut self) -> Result<Option<Instant>, Error> {
         let began = Instant::now();
         let (namespace, name) = (&self.options.namespace, &self.options.name);
@@ -169,7 +170,7 @@ impl Candidate {
         Ok(Some(until))
     }
 
-    /// Writes a claim, for an attempt that has begun some time ago.
+    /// Creates or updates the Lease, and records the latency since `began`.
     async fn write(&mut self, claim: Claim, began: Instant) -> Result<(), Error> {
         let (namespace, name) = (&self.options.namespace, &self.options.name);
         let written: Result<Value, Error> = if claim.lease["metadata"].get("resourceVersion").is_none() {
@@ -192,7 +193,7 @@ impl Candidate {
         }
     }
 
-    /// A claim that is sent at once, by an attempt that has begun some time ago.
+    /// Builds a claim to send immediately. `began` is the start of the attempt, whose latency determines the duration.
     fn claim(&self, mut lease: Value, transition: bool, began: Instant) -> Claim {
         let lasts = self.options.lasts(self.took.max(began.elapsed()));
         let until = Instant::now() + lasts - self.options.margin();
@@ -214,7 +215,7 @@ impl Candidate {
         Claim { lease, until }
     }
 
-    /// Gives the lease up, so that the next one need not wait.
+    /// Releases the Lease, so that the next leader need not wait for it to expire.
     async fn release(&mut self) {
         let (namespace, name) = (self.options.namespace.clone(), self.options.name.clone());
         let work = async {
@@ -226,12 +227,12 @@ impl Candidate {
             }
             Ok::<_, Error>(())
         };
-        // The process ends; the others take over by themselves if this fails.
+        // Best effort: if this fails, another candidate takes over when the Lease expires.
         let _ = tokio::time::timeout(Duration::from_secs(1), work).await;
     }
 }
 
-/// `MicroTime` of the API: six digits of a second.
+/// Formats a Kubernetes `MicroTime`: RFC 3339 with microseconds.
 #[must_use]
 pub fn micro_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
@@ -252,7 +253,7 @@ mod tests {
     use super::*;
     use crate::transport::{ResponseBody, Transport};
 
-    /// An API that has one Lease, and may lose its leader's renewals or refuse the next.
+    /// A fake API server with one Lease. It can hang Lease requests or reject the next write with a conflict.
     #[derive(Default)]
     struct OneLease {
         lease: Mutex<Value>,
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_computes_for_long_still_leads() {
+    async fn lease_is_renewed_while_leader_blocks_its_thread() {
         let (client, cancel) = (Client::new(Arc::default() as Arc<OneLease>, "test"), CancellationToken::new());
         let options = LeaderOptions::new("test", "a");
         let longer = options.renew_deadline + Duration::from_secs(1);
@@ -298,21 +299,21 @@ mod tests {
         let lead = move |client: Client, leading: CancellationToken| {
             let (told, end) = (Arc::clone(&told), end.clone());
             async move {
-                // As in a server, where much goes on: the runtime's other thread is awake, and hears of timers.
+                // Wake the runtime's other thread so that it drives the timers, as in a busy server.
                 (0..2).for_each(|_| drop(tokio::spawn(async {})));
-                // It computes: the thread is its own.
+                // Simulate CPU-bound work.
                 std::thread::sleep(longer);
                 let answer = client.get::<Value>(PODS, "n", "p").await;
                 *told.lock() = Some((leading.is_cancelled(), answer.is_ok()));
                 end.cancel();
             }
         };
-        // On a thread of the runtime, as in a server.
+        // Run on a worker thread, as in a server.
         tokio::spawn(run(client, options, cancel, lead)).await.unwrap();
         assert_eq!(*leads.lock(), Some((false, true)));
     }
 
-    /// Lets one campaign: what ends that, and the clients with which it leads, one each time.
+    /// Starts a candidate. Returns its cancellation token, its task, and a channel that receives the client of each term.
     fn campaign(api: &Arc<OneLease>) -> (CancellationToken, JoinHandle<()>, mpsc::Receiver<Client>) {
         let (client, cancel) = (Client::new(Arc::clone(api) as Arc<dyn Transport>, "test"), CancellationToken::new());
         let (sender, clients) = mpsc::channel(8);
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_meets_a_newer_version_of_his_lease_still_leads() {
+    async fn leader_keeps_leading_after_renewal_conflict() {
         let api = Arc::new(OneLease::default());
         let (cancel, running, mut clients) = campaign(&api);
         let leader = clients.recv().await.unwrap();
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_renews_late_goes_on_unless_somebody_else_has_led() {
+    async fn leader_resumes_after_late_renewal_unless_lease_was_taken() {
         for is_taken in [false, true] {
             let api = Arc::new(OneLease::default());
             let (cancel, running, mut clients) = campaign(&api);
@@ -356,11 +357,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_needs_long_for_each_renewal_leads_nevertheless() {
+    async fn leader_stays_active_with_slow_renewals() {
         let api = Arc::new(OneLease { delay: Duration::from_millis(3_500), ..OneLease::default() });
         let (cancel, running, mut clients) = campaign(&api);
         let leader = clients.recv().await.unwrap();
-        // Its first claim may be over when it hears of it.
+        // The first claim may have expired by the time its response arrives.
         tokio::time::sleep(Duration::from_secs(10)).await;
         for _ in 0..60 {
             let answer = tokio::time::timeout(Duration::from_millis(1), leader.get::<Value>(PODS, "n", "p")).await;
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_leader_has_as_long_as_he_says() {
+    async fn candidate_waits_for_the_holders_lease_duration() {
         let api = Arc::new(OneLease::default());
         let spec = json!({"holderIdentity": "b", "leaseDurationSeconds": 15});
         *api.lease.lock() = json!({"metadata": {"resourceVersion": "1"}, "spec": spec});
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_sent_for_a_leader_that_was() {
+    async fn former_leaders_client_sends_no_requests() {
         let api = Arc::new(OneLease::default());
         let (client, cancel) = (Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test"), CancellationToken::new());
         let options = LeaderOptions::new("test", "a");
@@ -398,7 +399,7 @@ mod tests {
         let (sender, mut clients) = mpsc::channel(8);
         let lead = move |client: Client, _: CancellationToken| {
             let _ = sender.try_send(client);
-            // It does not listen.
+            // The work ignores cancellation.
             std::future::pending()
         };
         let running = tokio::spawn(run(client, options, cancel.clone(), lead));

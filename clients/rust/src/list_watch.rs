@@ -21,57 +21,58 @@ use crate::{
     watch::{WatchEvent, WatchParams},
 };
 
-/// Objects of one page of a list.
+/// Page size of list requests.
 const PAGE: u32 = 500;
-/// First and longest wait after a failure.
+/// Initial and maximum backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// A watch that has lasted so long has worked. A list says nothing of that: who may not watch would list without a pause.
+/// A watch that lasts this long resets the backoff. A successful list does not, or a client without watch permission would relist
+/// in a tight loop.
 const WORKED: Duration = Duration::from_secs(1);
-/// Seconds after which a watch is begun anew; jittered up to twice this.
+/// Timeout after which a watch is restarted; jittered up to twice this.
 const WATCH_SECONDS: u32 = 300;
 
-/// Which object it is.
+/// An object's key and resource version.
 #[derive(Debug)]
 pub struct Head {
-    /// Its namespace and name.
+    /// The object's namespace and name.
     pub key: ObjectKey,
-    /// Its version; that of its end, if it is gone.
+    /// For a deleted object, the resource version of the deletion.
     pub resource_version: String,
 }
 
 impl Head {
-    /// Reads it off an object's JSON.
+    /// Decodes the key and resource version from an object's JSON.
     ///
     /// # Errors
-    /// It is no object with metadata.
+    /// The input is not a JSON object with valid metadata.
     pub fn of(object: &[u8]) -> Result<Self, serde_json::Error> {
         let Meta { namespace, name, resource_version } = metadata::of(object)?;
         Ok(Self { key: ObjectKey { namespace, name }, resource_version })
     }
 }
 
-/// Who hears of objects, each as its JSON, and says which version it was. No call may block.
+/// Receives objects as JSON. `put` and `delete` return the object's resource version. No method may block.
 pub trait Sink: Send + 'static {
-    /// A whole list begins. What is not put until it ends is gone. A list that fails begins again.
+    /// Starts a full list. Objects that are not put before `end_list` have been deleted. Called again if the list fails.
     fn begin_list(&mut self);
 
-    /// An object is there, or has changed.
+    /// Handles a listed, added or modified object.
     ///
     /// # Errors
-    /// It cannot be decoded: then it is passed over, and what is known of it stays.
+    /// The object cannot be decoded. It is skipped, and its previous state is kept.
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error>;
 
-    /// An object is gone; what it was last.
+    /// Handles a deletion; `object` is the final state.
     ///
     /// # Errors
-    /// It cannot be decoded: then it is passed over.
+    /// The object cannot be decoded. It is skipped.
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error>;
 
-    /// The list is whole.
+    /// Marks the list as complete.
     fn end_list(&mut self);
 }
 
-/// Begins to follow; ends with `cancel`.
+/// Spawns the list-and-watch loop, which runs until `cancel` is cancelled.
 pub fn start(client: Client, key: ResourceKey, options: ReflectorOptions, sink: impl Sink, cancel: CancellationToken) {
     let follower = ListWatcher { client, key, options, sink };
     tokio::spawn(async move {
@@ -118,7 +119,7 @@ impl<S: Sink> ListWatcher<S> {
         }
     }
 
-    /// Returns only when the next list is due: on an error, or when history is gone.
+    /// Returns only when a relist is needed: after an error or an expired resource version.
     async fn list_and_watch(&mut self, delay: &mut Duration) -> Result<(), Error> {
         let mut version = self.list().await?;
         loop {
@@ -128,10 +129,10 @@ impl<S: Sink> ListWatcher<S> {
                 *delay = RETRY.0;
             }
             match ended {
-                // The server ended the watch, or went away: what was seen stays true.
+                // The watch ended or the connection broke: resume from the last resource version.
                 Ok(()) | Err(Error::Transport { .. } | Error::Timeout { .. }) => {}
                 Err(Error::Status(status)) if matches!(status.code, 429 | 500 | 503 | 504) => {}
-                // Also for an event that cannot be read: it would come again, and only a list leads past it.
+                // Includes an undecodable event: a resumed watch would repeat it, so only a relist gets past it.
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -178,8 +179,8 @@ impl<S: Sink> ListWatcher<S> {
         Ok(())
     }
 
-    /// Passes an object on; returns its version. One that cannot be decoded would be the same the next time, and those behind it
-    /// are to be heard of.
+    /// Passes an object to the sink and returns its resource version. An undecodable object is skipped, because a retry would
+    /// fail again and block the objects after it.
     fn take(
         &mut self,
         bytes: &[u8],
@@ -225,7 +226,7 @@ mod tests {
         json!({"metadata": {"name": name, "resourceVersion": version.to_string()}, "is": is})
     }
 
-    /// Lists `a`, `b` and one that is no number; then `b` is none any more, and `c` comes.
+    /// Lists `a`, `b` and an undecodable object. The watch then makes `b` undecodable and adds `c`.
     struct Broken;
 
     #[async_trait]
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_object_that_cannot_be_read_hides_no_other() {
+    async fn undecodable_object_does_not_block_other_objects() {
         let (client, cancel) = (Client::new(Arc::new(Broken), "test"), CancellationToken::new());
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
         let on_change = move |change: &crate::reflector::Change<Number>| drop(sender.try_send(change.key.name.clone()));
@@ -258,7 +259,7 @@ mod tests {
         cancel.cancel();
     }
 
-    /// Lists `a` with the number of lists so far, and answers every watch alike.
+    /// Lists `a` with the number of lists so far, and returns the same response to every watch.
     struct Stuck {
         lists: AtomicU32,
         watch: (http::StatusCode, &'static str),
@@ -280,7 +281,7 @@ mod tests {
         }
     }
 
-    /// From which list the picture is after a minute.
+    /// Runs a reflector for a minute and returns the number of lists that it made.
     async fn lists_in_a_minute(code: http::StatusCode, body: &'static str) -> u64 {
         let client = Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
         let cancel = CancellationToken::new();
@@ -291,12 +292,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_list_leads_past_an_event_that_cannot_be_read() {
+    async fn undecodable_watch_event_triggers_relist() {
         assert!(lists_in_a_minute(http::StatusCode::OK, "no event\n").await > 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_may_not_watch_lists_ever_more_rarely() {
+    async fn relists_back_off_when_watch_is_forbidden() {
         let lists = lists_in_a_minute(http::StatusCode::FORBIDDEN, "no").await;
         assert!((2..40).contains(&lists), "{lists}");
     }

@@ -4,18 +4,18 @@ use std::fmt;
 
 use serde::de::{DeserializeOwned, Deserializer as _, Error, IgnoredAny, MapAccess, Visitor};
 
-/// Decodes it. Whether the rest is JSON is not found out.
+/// Decodes the top-level `metadata` field. The JSON after it is not parsed.
 ///
 /// # Errors
-/// It is no object, or has no metadata of that shape.
+/// The input is not an object, or its metadata is missing or does not match `T`.
 pub fn of<T: DeserializeOwned>(object: &[u8]) -> Result<T, serde_json::Error> {
     let mut found = None;
-    // The parser misses the end of an object that was left early: that is no error here.
+    // Stopping early makes the parser report an unterminated object, which is ignored.
     let ended = serde_json::Deserializer::from_str(text(object)?).deserialize_map(UpToMetadata(&mut found));
     found.ok_or_else(|| ended.err().unwrap_or_else(|| Error::missing_field("metadata")))
 }
 
-/// Bytes as the text that JSON is. Checked as a whole that takes less time than word by word while it is parsed.
+/// Validates UTF-8 in one pass, which is faster than validating each string during parsing.
 pub(crate) fn text(json: &[u8]) -> Result<&str, serde_json::Error> {
     str::from_utf8(json).map_err(Error::custom)
 }
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_found_wherever_it_stands_and_only_at_the_top() {
+    fn top_level_metadata_is_found_at_any_position() {
         assert_eq!(name(r#"{"kind":"Pod","metadata":{"name":"a"},"spec":{}}"#).unwrap(), "a");
         assert_eq!(name(r#"{"spec":{"metadata":{"name":"inner"}}, "metadata": {"name":"a"} }"#).unwrap(), "a");
         assert!(name(r#"{"spec":{"metadata":{"name":"inner"}}}"#).unwrap_err().contains("missing field `metadata`"));

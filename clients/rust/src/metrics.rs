@@ -41,7 +41,7 @@ static REQUESTS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family
 static REQUEST_SECONDS: LazyLock<Durations> = LazyLock::new(|| Durations::new_with_constructor(durations));
 static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<Tally>>>> = LazyLock::new(Mutex::default);
 
-/// Makes the counters part of a process's `/metrics`.
+/// Registers the request and work queue metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("rest_client_requests", "Number of requests to the API server by status code", REQUESTS.clone());
     registry.register("rest_client_request_duration_seconds", "Request latency in seconds", REQUEST_SECONDS.clone());
@@ -58,7 +58,7 @@ pub(crate) fn count_request<T>(method: &Method, result: &Result<T, Error>, took:
     REQUEST_SECONDS.get_or_create(&VerbLabels { verb: method.to_string() }).observe(took.as_secs_f64());
 }
 
-/// What is counted of the queues of one name.
+/// Metrics shared by all work queues with the same name.
 pub(crate) struct Tally {
     adds: Counter,
     retries: Counter,
@@ -70,12 +70,12 @@ pub(crate) struct Tally {
 #[derive(Default)]
 struct Now {
     depth: i64,
-    /// When the work that is under way began; as many as there are workers.
+    /// Start times of the work in progress, at most one per worker.
     began: Vec<Instant>,
 }
 
 impl Tally {
-    /// The one of that name.
+    /// Returns the metrics for a queue name, creating them on first use.
     pub(crate) fn of(queue: &'static str) -> Arc<Self> {
         Arc::clone(QUEUES.lock().entry(queue).or_insert_with(|| {
             // From ten nanoseconds to ten seconds.
@@ -94,7 +94,7 @@ impl Tally {
         self.retries.inc();
     }
 
-    /// A key that wanted work since then is worked on from now on.
+    /// Records that a key queued at `since` starts processing at `now`.
     pub(crate) fn begun(&self, since: Instant, now: Instant) {
         self.waits.observe(now.duration_since(since).as_secs_f64());
         let mut state = self.now.lock();
@@ -102,7 +102,7 @@ impl Tally {
         state.began.push(now);
     }
 
-    /// The work that began then has ended.
+    /// Records the end of the work that started at `began`.
     pub(crate) fn ended(&self, began: Instant) {
         self.work.observe(began.elapsed().as_secs_f64());
         let mut state = self.now.lock();
@@ -111,7 +111,7 @@ impl Tally {
         }
     }
 
-    /// A queue is gone with so many keys in it, and with the work that began then.
+    /// Removes a dropped queue's pending keys and in-progress work from the gauges.
     pub(crate) fn dropped(&self, keys: usize, began: impl Iterator<Item = Instant>) {
         let mut state = self.now.lock();
         state.depth -= i64::try_from(keys).unwrap_or(0);
@@ -123,7 +123,7 @@ impl Tally {
     }
 }
 
-/// All queues of the process, looked at whenever somebody asks.
+/// Collects the metrics of all work queues in the process at scrape time.
 #[derive(Debug)]
 struct Queues;
 

@@ -5,18 +5,18 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What to list or watch.
+/// Query parameters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListParams {
     /// Label selector in its text form; empty selects all.
     pub label_selector: String,
     /// Field selector; empty selects all.
     pub field_selector: String,
-    /// Most objects of one page; 0 for all.
+    /// Maximum number of objects per page; 0 disables pagination.
     pub limit: u32,
-    /// Continues a list that was cut by `limit`.
+    /// The continue token from the previous page.
     pub continue_token: String,
-    /// Empty for the newest state, `0` for whatever the server has at hand, else at least this one.
+    /// Empty for the latest state, `0` for any cached state, otherwise the oldest acceptable version.
     pub resource_version: String,
 }
 
@@ -56,10 +56,10 @@ pub(crate) fn push(query: &mut String, name: &str, value: &str) {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(bound = "T: serde::de::DeserializeOwned")]
 pub struct List<T> {
-    /// Metadata of the list.
+    /// The list's resource version and continue token.
     #[serde(default)]
     pub metadata: ListMeta,
-    /// The objects.
+    /// The objects on this page.
     #[serde(default = "Vec::new")]
     pub items: Vec<T>,
 }
@@ -68,7 +68,7 @@ pub struct List<T> {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListMeta {
-    /// Version at which the list is true.
+    /// Resource version of the list's snapshot, from which a watch can start.
     pub resource_version: String,
     /// Token for the next page; empty on the last.
     #[serde(rename = "continue")]
@@ -87,7 +87,7 @@ pub enum Patch {
 }
 
 impl Patch {
-    /// Media type.
+    /// The request's `Content-Type`.
     #[must_use]
     pub fn content_type(&self) -> &'static str {
         match self {
@@ -97,7 +97,7 @@ impl Patch {
         }
     }
 
-    /// The patch itself.
+    /// The patch document.
     #[must_use]
     pub fn body(&self) -> &Value {
         match self {
@@ -106,28 +106,28 @@ impl Patch {
     }
 }
 
-/// What becomes of an object's dependents when it is deleted.
+/// How the garbage collector treats the dependents of a deleted object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum PropagationPolicy {
-    /// They are left alone.
+    /// Dependents are kept.
     Orphan,
-    /// They are deleted afterwards.
+    /// Dependents are deleted after their owner.
     Background,
-    /// They are deleted first.
+    /// Dependents are deleted before their owner.
     Foreground,
 }
 
-/// How to delete.
+/// The body of a delete request.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeleteOptions {
-    /// Seconds that the object may take to end.
+    /// Overrides the object's termination grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grace_period_seconds: Option<i64>,
-    /// Conditions on the object.
+    /// The request fails with a conflict unless these hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preconditions: Option<Preconditions>,
-    /// What becomes of its dependents.
+    /// How dependents are garbage-collected; `None` uses the resource's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub propagation_policy: Option<PropagationPolicy>,
 }
@@ -145,10 +145,10 @@ impl DeleteOptions {
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Preconditions {
-    /// `metadata.uid` must be this.
+    /// The expected `metadata.uid`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
-    /// `metadata.resourceVersion` must be this.
+    /// The expected `metadata.resourceVersion`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_version: Option<String>,
 }
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_escaped_and_leave_out_what_is_empty() {
+    fn query_escapes_values_and_omits_empty_parameters() {
         let params = ListParams { label_selector: "app in (a,b)".into(), limit: 5, ..ListParams::default() };
         assert_eq!(params.query(), "labelSelector=app%20in%20%28a%2Cb%29&limit=5");
         assert_eq!(ListParams::default().query(), "");

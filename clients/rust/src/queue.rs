@@ -16,14 +16,14 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::metrics::Tally;
 
-/// First wait after a failure.
+/// Initial backoff.
 const RETRY_MIN: Duration = Duration::from_millis(5);
-/// Longest wait after a failure: a level-triggered reconciler loses nothing by looking again.
+/// Maximum backoff. An extra retry is harmless for a level-triggered reconciler.
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Longest wait of all: objects may name times that no clock can count to, and whoever looks too early asks for the rest.
+/// Cap on any delay: times taken from objects can overflow `Instant`. A reconciler that runs early requeues for the remainder.
 const DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A queue of keys.
+/// A deduplicating queue of keys, with delayed and rate-limited adds.
 pub struct WorkQueue<K> {
     state: Mutex<State<K>>,
     changed: Notify,
@@ -31,13 +31,13 @@ pub struct WorkQueue<K> {
 
 struct State<K> {
     ready: VecDeque<K>,
-    /// Keys that want work, and since when: in `ready`, or being worked on and changed since.
+    /// Keys that need processing, with the time they were added. Each is in `ready`, or was added again while being processed.
     dirty: HashMap<K, Instant>,
-    /// Keys that are worked on, and since when.
+    /// Keys being processed, with their start times.
     processing: HashMap<K, Instant>,
     delayed: BinaryHeap<Reverse<(Instant, u64)>>,
     delayed_keys: HashMap<u64, K>,
-    /// The earliest time for which each key waits.
+    /// The earliest due time of each delayed key.
     due: HashMap<K, Instant>,
     sequence: u64,
     failures: HashMap<K, u32>,
@@ -62,13 +62,13 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         Self { state: Mutex::new(state), changed: Notify::new() }
     }
 
-    /// Adds a key. One that is worked on now comes again afterwards.
+    /// Adds a key. A key that is being processed is requeued when it is done.
     pub fn add(&self, key: K) {
         self.state.lock().add(key);
         self.changed.notify_one();
     }
 
-    /// Adds a key after a while, unless it comes earlier anyway.
+    /// Adds a key after `delay`, unless it is already scheduled earlier.
     pub fn add_after(&self, key: K, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
@@ -77,7 +77,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Adds a key that failed: each time in a row it waits twice as long, with jitter.
+    /// Requeues a failed key with exponential backoff and jitter.
     pub fn add_rate_limited(&self, key: K) {
         let mut state = self.state.lock();
         let failures = state.failures.entry(key.clone()).or_default();
@@ -90,12 +90,12 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// The key succeeded: its next failure waits the shortest time again.
+    /// Resets the key's backoff. Call it after a success.
     pub fn forget(&self, key: &K) {
         self.state.lock().failures.remove(key);
     }
 
-    /// How often the key failed in a row.
+    /// The key's number of consecutive failures.
     #[must_use]
     pub fn failures(&self, key: &K) -> u32 {
         self.state.lock().failures.get(key).copied().unwrap_or(0)
@@ -113,7 +113,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
                     state.processing.insert(key.clone(), now);
                     state.tally.begun(since, now);
                     if !state.ready.is_empty() {
-                        // One permit may stand for several adds: wake the next worker too.
+                        // Several adds can coalesce into one permit, so wake the next worker too.
                         self.changed.notify_one();
                     }
                     return key;
@@ -132,7 +132,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         }
     }
 
-    /// The work on a key has ended.
+    /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
         let mut state = self.state.lock();
         if let Some(began) = state.processing.remove(key) {
@@ -145,13 +145,13 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Number of keys that wait.
+    /// Number of ready keys, excluding delayed ones.
     #[must_use]
     pub fn len(&self) -> usize {
         self.state.lock().ready.len()
     }
 
-    /// Whether no key waits.
+    /// Whether no key is ready.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -192,7 +192,7 @@ impl<K: Clone + Eq + Hash> State<K> {
             }
             self.delayed.pop();
             if let Some(key) = self.delayed_keys.remove(&sequence) {
-                // An entry that an earlier one overtook says nothing any more.
+                // Skip entries that were superseded by an earlier due time.
                 if self.due.get(&key) == Some(&at) {
                     self.due.remove(&key);
                     self.add(key);
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_changes_while_it_is_worked_on_comes_again_once() {
+    async fn key_added_during_processing_is_requeued_once() {
         let queue = WorkQueue::new("test");
         queue.add("a");
         queue.add("a");
@@ -222,14 +222,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_would_wait_for_ages_comes_earlier() {
+    async fn excessive_delay_is_capped() {
         let queue = WorkQueue::new("test");
         queue.add_after("a", Duration::MAX);
         assert_eq!(queue.next().await, "a");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn metrics_tell_of_every_queue_what_waits_and_what_is_worked_on() {
+    async fn metrics_report_queue_depth_and_work_in_progress() {
         let queue = WorkQueue::new("measured");
         ["a", "b"].into_iter().for_each(|key| queue.add(key));
         queue.next().await;
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delayed_keys_come_in_order_of_time_and_the_earliest_counts() {
+    async fn delayed_keys_are_ordered_by_their_earliest_due_time() {
         let queue = WorkQueue::new("test");
         let start = Instant::now();
         queue.add_after("late", Duration::from_secs(9));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_wait_longer_until_forgotten() {
+    async fn backoff_grows_until_key_is_forgotten() {
         let queue = WorkQueue::new("test");
         let mut waits = Vec::new();
         for _ in 0..3 {

@@ -22,17 +22,17 @@ use crate::{
     metadata,
 };
 
-/// Namespace and name of an object; the namespace is empty where there is none.
+/// Identifies an object within its resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ObjectKey {
-    /// Namespace.
+    /// Empty for a cluster-scoped object.
     pub namespace: String,
-    /// Name.
+    /// The object's `metadata.name`.
     pub name: String,
 }
 
 impl ObjectKey {
-    /// A key.
+    /// Creates a key. Pass an empty namespace for a cluster-scoped object.
     #[must_use]
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
@@ -49,18 +49,18 @@ impl std::fmt::Display for ObjectKey {
     }
 }
 
-/// What became of one object.
+/// The addition, update or deletion of one object.
 #[derive(Clone, Debug)]
 pub struct Change<T> {
-    /// Which object.
+    /// Key of the changed object.
     pub key: ObjectKey,
-    /// As it was; `None` if it is new.
+    /// The previous state; `None` if the object was added.
     pub old: Option<Arc<T>>,
-    /// As it is; `None` if it is gone.
+    /// The current state; `None` if the object was deleted.
     pub new: Option<Arc<T>>,
 }
 
-/// What to follow.
+/// Selects the objects to list and watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReflectorOptions {
     /// Namespace; empty for all.
@@ -71,7 +71,7 @@ pub struct ReflectorOptions {
     pub field_selector: String,
 }
 
-/// A local picture. Cheap to clone.
+/// A read handle to a collection's local cache. Cheap to clone.
 pub struct Reflector<T> {
     picture: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
@@ -90,7 +90,7 @@ struct Entry<T> {
     resource_version: String,
 }
 
-/// Words under which an object is found besides its name.
+/// Returns an object's secondary index keys; see [`Reflector::indexed`].
 pub type Index<T> = fn(&T) -> Vec<String>;
 
 struct Cache<T> {
@@ -104,7 +104,7 @@ impl<T> Cache<T> {
         Self { objects: BTreeMap::new(), index, words: HashMap::new() }
     }
 
-    /// Puts an entry in, or takes one out; returns what was there.
+    /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
     fn replace(&mut self, key: &ObjectKey, entry: Option<Entry<T>>) -> Option<Arc<T>> {
         let fresh = entry.as_ref().map(|entry| (self.index)(&entry.object)).unwrap_or_default();
         let old = match entry {
@@ -131,7 +131,7 @@ impl<T> Cache<T> {
     }
 }
 
-/// A picture's follower that has not begun: listeners may want to read the picture they are told about.
+/// A reflector that has not started yet, so that its change callback can capture the cache.
 pub struct Prepared<T> {
     client: Client,
     key: ResourceKey,
@@ -141,7 +141,7 @@ pub struct Prepared<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
-    /// Begins to follow; ends with `cancel`.
+    /// Starts the list-and-watch task, which runs until `cancel` is cancelled.
     pub fn start(self, on_change: impl Fn(&Change<T>) + Send + Sync + 'static, cancel: CancellationToken) {
         let Self { client, key, options, picture, synced } = self;
         let writer = CacheWriter { picture, on_change: Box::new(on_change), synced, listed: None };
@@ -150,7 +150,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
-    /// Begins to follow; ends with `cancel`.
+    /// Creates a cache and keeps it up to date until `cancel` is cancelled.
     pub fn start(
         client: Client,
         key: ResourceKey,
@@ -163,7 +163,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         reflector
     }
 
-    /// An empty picture and what will follow; `index` says under which words objects are found.
+    /// Returns an empty cache with the secondary index `index`, and the handle that starts filling it.
     #[must_use]
     pub fn prepare(client: Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> (Self, Prepared<T>) {
         let picture = Arc::new(RwLock::new(Cache::new(index)));
@@ -172,7 +172,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         (Self { picture, listed: synced.clone(), synced }, prepared)
     }
 
-    /// A picture that follows nothing, for tests of what reads one.
+    /// A cache with fixed contents, for tests.
     #[must_use]
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
         let mut picture = Cache::new(|_| Vec::new());
@@ -182,7 +182,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         Self { picture: Arc::new(RwLock::new(picture)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
     }
 
-    /// One object.
+    /// Looks up an object in the cache.
     #[must_use]
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
         let key = ObjectKey::new(namespace, name);
@@ -198,7 +198,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         near.map(|(_, entry)| Arc::clone(&entry.object)).collect()
     }
 
-    /// All objects that the index lists under a word.
+    /// All objects with the index key `word`.
     #[must_use]
     pub fn indexed(&self, word: &str) -> Vec<Arc<T>> {
         let picture = self.picture.read();
@@ -224,20 +224,20 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         self.picture.read().objects.iter().map(|(key, entry)| (key.clone(), Arc::clone(&entry.object))).collect()
     }
 
-    /// Waits until the first list is in the picture. Returns at once if nothing follows any more.
+    /// Waits until the cache holds the first list. Returns immediately if the reflector has stopped.
     pub async fn synced(&self) {
         let mut synced = self.synced.clone();
         let _ = synced.wait_for(|synced| *synced).await;
     }
 
-    /// Whether the first list is in the picture.
+    /// Whether the cache holds the first list.
     #[must_use]
     pub fn is_synced(&self) -> bool {
         *self.synced.borrow()
     }
 }
 
-/// Called after the picture has changed; must not block.
+/// Called after the cache has been updated; must not block.
 type OnChange<T> = Box<dyn Fn(&Change<T>) + Send + Sync>;
 
 /// Applies list results and watch events to the cache.
@@ -245,7 +245,7 @@ struct CacheWriter<T> {
     picture: Arc<RwLock<Cache<T>>>,
     on_change: OnChange<T>,
     synced: watch::Sender<bool>,
-    /// What a list has named so far, while there is one.
+    /// The objects received so far, while a list is in progress.
     listed: Option<HashMap<ObjectKey, Entry<T>>>,
 }
 
@@ -270,7 +270,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
             && let Some(Entry { object, resource_version }) = self.picture.read().objects.get(&key)
         {
-            // It is there, as far as is known as it was.
+            // The object is undecodable but still exists, so keep its cached state.
             listed.insert(key.clone(), Entry { object: Arc::clone(object), resource_version: resource_version.clone() });
         }
         let entry = Entry { object: Arc::new(decoded?), resource_version: resource_version.clone() };
@@ -287,7 +287,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         Ok(resource_version)
     }
 
-    /// Takes a whole list in: what it lacks is gone, what has another version has changed.
+    /// Applies a complete list: deletes the objects that it lacks, and updates those whose resource version differs.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
         let known: Vec<_> = self.picture.read().objects.keys().cloned().collect();
@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_found_by_namespace_and_by_word() {
+    fn objects_are_found_by_namespace_and_index_key() {
         let mut picture = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
         let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new() });
         for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)] {
@@ -328,7 +328,7 @@ mod tests {
         assert_eq!(values(reflector.indexed("even")), [2]);
     }
     #[test]
-    fn a_list_says_what_is_gone_and_what_has_not_changed_is_not_told() {
+    fn relist_reports_deletions_but_not_unchanged_objects() {
         let picture = Arc::new(RwLock::new(Cache::new(|_: &serde_json::Value| Vec::new())));
         let told = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (synced, ready) = watch::channel(false);
@@ -344,7 +344,7 @@ mod tests {
         };
         writer.begin_list();
         writer.put(&object("lost", "1", 0)).unwrap();
-        // The list has failed, and begins again.
+        // The list fails and restarts.
         writer.begin_list();
         assert_eq!(writer.put(&object("a", "1", 1)).unwrap(), "1");
         assert!(told.lock().is_empty() && !*ready.borrow(), "half a list is no news");

@@ -18,27 +18,27 @@ use parking_lot::RwLock;
 
 use crate::error::Error;
 
-/// How long the head of an answer may take before the server is given up.
+/// Timeout for the response headers.
 const HEAD_DEADLINE: Duration = Duration::from_secs(35);
-/// After this long without an answer further requests go to the next server; some answers take longer, so that this one waits on.
+/// After this long without a response, new requests go to the next server. The slow request itself keeps waiting.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Addresses of servers.
+/// The API server addresses, and the index of the current server.
 pub struct Servers {
     addresses: RwLock<Arc<[Uri]>>,
     current: AtomicUsize,
 }
 
-/// Why a server gave no answer.
+/// A request that got no response.
 pub struct Unanswered {
-    /// Whether it may have got the request.
+    /// Whether the server may have received the request.
     pub was_sent: bool,
-    /// What went wrong.
+    /// The transport error's message.
     pub message: String,
 }
 
 impl Servers {
-    /// Reads the addresses.
+    /// Parses a non-empty list of `https://HOST:PORT` URLs.
     pub fn parse(addresses: &[String]) -> Result<Self, Error> {
         let parse = |address: &String| {
             let parsed = address.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
@@ -70,8 +70,8 @@ impl Servers {
         next.is_some() && addresses.iter().any(is_dead)
     }
 
-    /// Sends a request to one server after the other until one answers. Who may have got it is asked to write something only once;
-    /// one that has lost the others says 503 until it finds them, and the next one can read.
+    /// Tries the servers in turn until one responds. A write that a server may have received is never resent. A read also fails
+    /// over on 503, which a server returns while it has no quorum.
     pub async fn ask<B, F>(&self, head: &Parts, body: &Bytes, send: impl Fn(Request<Bytes>) -> F) -> Result<Response<B>, Error>
     where
         F: Future<Output = Result<Response<B>, Unanswered>>,
@@ -116,7 +116,7 @@ impl Servers {
         tokio::time::timeout(HEAD_DEADLINE - PATIENCE, answer).await.ok()
     }
 
-    /// Whatever comes next begins with the next server, unless somebody else has seen to it.
+    /// Makes the next server current, unless a concurrent request has already done so.
     fn pass_over(&self, server: usize) {
         let _ = self.current.compare_exchange(server, server + 1, Ordering::Relaxed, Ordering::Relaxed);
     }
@@ -136,7 +136,7 @@ fn attempt(head: &Parts, uri: Uri, body: &Bytes) -> Request<Bytes> {
     attempt
 }
 
-/// Whether another server may do better: this one does not find the others, has only begun, or has too much to do.
+/// Whether to fail over: the server may have no quorum, be starting or be overloaded.
 fn is_unavailable(status: StatusCode) -> bool {
     status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks servers whose names say what they do; the answer's status, or why there is none.
+    /// Sends a request to fake servers whose host names select their behaviour. Returns the status code.
     async fn ask(servers: &Servers, method: Method) -> Result<u16, Error> {
         let (head, body) =
             Request::builder().method(method).uri("/api/v1/nodes?limit=1").body(Bytes::new()).unwrap().into_parts();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_leads_nowhere_is_refused_at_once() {
+    fn invalid_server_urls_are_rejected() {
         for address in ["10.0.0.1:6443", "http://10.0.0.1:6443", "https://", "/", ""] {
             let refused = Servers::parse(&[address.to_owned()]).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(refused.contains("https://HOST:PORT"), "{address:?}: {refused}");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gives_up_on_a_silent_server_finds_another_one() {
+    async fn unresponsive_server_is_skipped_after_caller_times_out() {
         let servers = servers(&["silent", "well"]);
         let given_up = tokio::time::timeout(Duration::from_secs(30), ask(&servers, Method::GET)).await;
         assert!(given_up.is_err());
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_has_lost_the_others_loses_its_clients() {
+    async fn status_503_triggers_failover() {
         assert_eq!(ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(), 200, "a read goes on to the next one");
         let servers = servers(&["lost", "well"]);
         assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 503, "what is written is told");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_have_been_written_is_not_sent_again() {
+    async fn write_that_may_have_been_received_is_not_resent() {
         assert_eq!(ask(&servers(&["gone", "well"]), Method::POST).await.unwrap(), 200);
         assert!(ask(&servers(&["broken", "well"]), Method::POST).await.unwrap_err().to_string().contains("reset"));
         assert_eq!(ask(&servers(&["broken", "lost", "gone", "well"]), Method::GET).await.unwrap(), 200);

@@ -6,15 +6,14 @@ use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::error::Error;
 
-/// What a body may fail with while it streams.
+/// An error while streaming a response body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
-/// Body of an answer: whole for a read, endless for a watch.
+/// A streaming response body; unbounded for a watch.
 pub type ResponseBody = UnsyncBoxBody<Bytes, BodyError>;
 
-/// One way to an API server. The identity of the caller belongs to the transport.
+/// Delivers requests to an API server. The transport supplies the caller's credentials.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a request whose URI is a path and query, and returns as soon as the head of the
-    /// answer is there.
+    /// Sends a request whose URI is a path and query. Returns as soon as the response headers arrive.
     async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error>;
 }

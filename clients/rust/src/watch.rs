@@ -8,17 +8,17 @@ use serde_json::value::RawValue;
 
 use crate::{error::Error, params::push, transport::ResponseBody};
 
-/// Largest event that is taken: an object of 3 MiB with room for its frame.
+/// Maximum event size: a 3 MiB object plus its envelope.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 
-/// What to watch.
+/// Query parameters of a watch request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchParams {
     /// Label selector; empty selects all.
     pub label_selector: String,
     /// Field selector; empty selects all.
     pub field_selector: String,
-    /// Version after which changes are wanted.
+    /// The watch delivers the changes after this resource version.
     pub resource_version: String,
     /// Seconds after which the server ends the watch.
     pub timeout_seconds: u32,
@@ -42,16 +42,16 @@ impl WatchParams {
     }
 }
 
-/// What happened to an object.
+/// A watch event, with the object's JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// It is there, or selected now.
+    /// The object was created, or has started to match the selectors.
     Added(Bytes),
-    /// It changed.
+    /// The object was updated.
     Modified(Bytes),
-    /// It is gone, or no longer selected; the object as it was last.
+    /// The object was deleted, or has stopped matching the selectors. Carries its last state.
     Deleted(Bytes),
-    /// Nothing happened up to the version in this object.
+    /// All events up to this object's resource version have been delivered.
     Bookmark(Bytes),
 }
 
@@ -63,8 +63,8 @@ struct Frame<'a> {
     object: &'a RawValue,
 }
 
-/// Type and object of an event as API servers write it, without a look into the object: whoever decodes that finds out whether
-/// it is whole. `None` for the same thing in another spelling.
+/// Fast path that splits an event in the API server's exact formatting into type and object. The object is validated later, when
+/// it is decoded. Returns `None` for any other formatting.
 fn cut(line: &[u8]) -> Option<(&str, &[u8])> {
     let rest = line.strip_prefix(br#"{"type":""#)?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
@@ -85,8 +85,8 @@ impl WatchStream {
         Self { path, body, buffer: BytesMut::new(), scanned: 0 }
     }
 
-    /// The next event; `None` once the server has ended the watch. An `ERROR` event is an error.
-    /// Cancellation-safe: what has arrived stays in the buffer.
+    /// The next event; `None` once the server has ended the watch. An `ERROR` event is an error. Cancellation-safe: received
+    /// bytes stay buffered.
     pub async fn next(&mut self) -> Result<Option<WatchEvent>, Error> {
         loop {
             if let Some(end) = memchr::memchr(b'\n', &self.buffer[self.scanned..]) {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_are_cut_out_however_the_bytes_arrive() {
+    async fn events_are_parsed_across_chunk_boundaries() {
         let mut watch =
             stream(&["{\"type\":\"ADD", "ED\",\"object\":{\"a\":1}}\n{ \"type\": \"BOOKMARK\", \"object\": {}}", "\n"]);
         assert_eq!(watch.next().await.unwrap(), Some(WatchEvent::Added(Bytes::from_static(b"{\"a\":1}"))));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_breaks_is_no_event_that_cannot_be_read() {
+    async fn broken_connection_is_a_transport_error_not_a_decode_error() {
         let frames = futures::stream::iter([Err::<Frame<Bytes>, crate::transport::BodyError>("reset".into())]);
         let mut watch = WatchStream::new("/x".into(), StreamBody::new(frames).boxed_unsync());
         assert!(matches!(watch.next().await, Err(Error::Transport { .. })));

@@ -14,15 +14,15 @@ use jiff::Timestamp;
 
 use super::{Occurrence, name};
 
-/// So many events that differ by their message alone are not told one by one.
+/// Events that differ only in their message are aggregated once there are this many.
 const SIMILAR_MAX: usize = 10;
-/// They are again after nothing of the kind has happened for so long.
+/// Aggregation resets after this long without a similar event.
 const SIMILAR_FOR: Duration = Duration::from_secs(600);
-/// Events of one component about one object that are sent at once.
+/// Rate limiter burst, per component, object and event type.
 const BURST: u32 = 25;
-/// After so long another one may be sent.
+/// Interval at which the rate limiter regains one token.
 const REFILL: Duration = Duration::from_secs(300);
-/// Events, kinds of them and objects that are remembered, of each.
+/// Capacity of each of the correlator's caches.
 const REMEMBERED_MAX: usize = 4096;
 
 /// An event to send.
@@ -30,11 +30,11 @@ const REMEMBERED_MAX: usize = 4096;
 pub struct CorrelatedEvent {
     /// Name of the event.
     pub name: String,
-    /// How often it has happened; where that is more than once there should be an event of that name.
+    /// Number of occurrences. Above 1, an Event with this name is expected to exist.
     pub count: u32,
-    /// When it happened first.
+    /// Time of the first occurrence.
     pub first: Timestamp,
-    /// What it says.
+    /// The message, with a prefix if the event is aggregated.
     pub message: String,
 }
 
@@ -49,7 +49,7 @@ struct Similar {
     last: Instant,
 }
 
-/// What was used last, by a hash of what it is about.
+/// An approximate LRU cache with two generations, keyed by hash.
 struct Recent<V> {
     young: HashMap<u64, V, RandomState>,
     old: HashMap<u64, V, RandomState>,
@@ -71,19 +71,19 @@ impl<V> Recent<V> {
     }
 }
 
-/// What is remembered of events.
+/// Deduplication, aggregation and rate-limiting state for recent events.
 #[derive(Default)]
 pub struct Correlator {
     hasher: RandomState,
     known: Recent<Known>,
     similar: Recent<Similar>,
-    /// When objects would have their whole burst again.
+    /// Per object, the time at which its token bucket is full again.
     whole_at: Recent<Instant>,
 }
 
 impl Correlator {
-    /// What to send of an occurrence, if anything. `at` is the time that the event names, `now` what is reckoned with: clocks are set
-    /// anew.
+    /// Returns the event to send, or `None` if it is rate-limited. `at` is the event's timestamp; intervals use the monotonic
+    /// `now`, because the wall clock can jump.
     pub fn correlate(&mut self, occurrence: &Occurrence, at: Timestamp, now: Instant) -> Option<CorrelatedEvent> {
         let Occurrence { component, object, type_, reason, message, .. } = occurrence;
         let about =
@@ -103,7 +103,7 @@ impl Correlator {
         self.hasher.hash_one(value)
     }
 
-    /// Whether an event is one of too many similar ones.
+    /// Records the message and returns whether its group has reached the aggregation threshold.
     fn are_many(&mut self, group: u64, message: u64, now: Instant) -> bool {
         let similar = self.similar.entry(group, || Similar { messages: HashSet::default(), last: now });
         if now.duration_since(similar.last) > SIMILAR_FOR {
@@ -118,7 +118,7 @@ impl Correlator {
         are_many
     }
 
-    /// Whether another event about an object may be sent.
+    /// Takes a token from the object's rate limiter. Returns false if none is left.
     fn is_allowed(&mut self, about: u64, now: Instant) -> bool {
         let whole_at = self.whole_at.entry(about, || now);
         let since = (*whole_at).max(now);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn many_similar_events_become_one() {
+    fn similar_events_are_aggregated() {
         let (mut correlator, began) = (Correlator::default(), Instant::now());
         let mut tell = |number: u32, after| {
             let correlated =
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_is_always_unwell_is_heard_of_now_and_then() {
+    fn repeated_events_are_rate_limited_per_object() {
         let (mut correlator, began) = (Correlator::default(), Instant::now());
         let mut count = |object, after| {
             let again = occurrence(object, "again".into());
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded_and_what_is_used_stays() {
+    fn cache_is_bounded_and_keeps_recently_used_entries() {
         let mut recent = Recent::default();
         for key in 0..50_000 {
             recent.entry(key, || key);

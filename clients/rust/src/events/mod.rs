@@ -19,23 +19,23 @@ use tokio_util::sync::CancellationToken;
 use self::correlate::{CorrelatedEvent, Correlator};
 use crate::{client::Client, error::Error, params::Patch};
 
-/// Events that wait to be sent.
+/// Capacity of the send queue.
 const PENDING_MAX: usize = 1000;
 
 /// The object that an event is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ObjectReference {
-    /// API version.
+    /// Group and version, such as `apps/v1`.
     pub api_version: String,
-    /// Kind.
+    /// Kind, such as `Pod`.
     pub kind: String,
-    /// Namespace; empty where there is none.
+    /// Empty for a cluster-scoped object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub namespace: String,
-    /// Name.
+    /// The object's `metadata.name`.
     pub name: String,
-    /// UID.
+    /// The object's `metadata.uid`; omitted if empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
     /// Part of the object, such as `spec.containers{nginx}`.
@@ -43,17 +43,17 @@ pub struct ObjectReference {
     pub field_path: String,
 }
 
-/// Whether an event is good news.
+/// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventType {
-    /// It is.
+    /// Informational.
     Normal,
-    /// It is not.
+    /// Indicates a possible problem.
     Warning,
 }
 
 impl EventType {
-    /// What an event has in its `type`.
+    /// The value of an Event's `type` field.
     fn as_str(self) -> &'static str {
         match self {
             Self::Normal => "Normal",
@@ -80,7 +80,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// A recorder that names `component` (and `host`, for a node's component) as the source.
+    /// Starts a recorder whose events have `component` (and `host`, for a node component) as their source.
     #[must_use]
     pub fn start(client: Client, component: &str, host: &str, cancel: CancellationToken) -> Self {
         let (sender, mut receiver) = mpsc::channel(PENDING_MAX);
@@ -96,7 +96,7 @@ impl Recorder {
         Self { component: component.into(), sender }
     }
 
-    /// The same, for another component of this process.
+    /// Returns a recorder for another component that shares this one's queue.
     #[must_use]
     pub fn by(&self, component: &str) -> Self {
         Self { component: component.into(), sender: self.sender.clone() }
@@ -107,7 +107,7 @@ impl Recorder {
         self.annotated(object, type_, reason, message, BTreeMap::new());
     }
 
-    /// Records an event that says more to programs than its words do.
+    /// Records an event with annotations, which carry machine-readable details.
     pub fn annotated(
         &self,
         object: &ObjectReference,
@@ -138,7 +138,7 @@ impl Sink {
         if correlated.count > 1 {
             let patch = json!({ "count": correlated.count, "lastTimestamp": time(at), "message": correlated.message });
             match self.client.patch::<Value>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch)).await {
-                // Events expire, and some were never sent.
+                // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
@@ -174,7 +174,7 @@ fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// A name for an event about an object, whose own may be too long or of letters that an event's may not have.
+/// Generates an Event name from the object's name. Falls back to a UUID if the result is too long or has invalid characters.
 fn name(object: &str, at: Timestamp) -> String {
     let name = format!("{object}.{:x}", at.as_nanosecond());
     if names::dns_subdomain(&name).is_empty() { name } else { uuid::Uuid::new_v4().to_string() }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_object_can_have_events() {
+    fn event_name_is_valid_for_any_object_name() {
         let at = Timestamp::from_second(1).unwrap_or_default();
         assert_eq!(name("web-0", at), "web-0.3b9aca00");
         for odd in ["fd00::5", "system:node", &"a".repeat(250)] {

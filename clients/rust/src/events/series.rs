@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use super::{EventType, ObjectReference, PENDING_MAX, name};
 use crate::{client::Client, error::Error, params::Patch};
 
-/// After so long without a repeat a series has ended. It is also how often that is looked at.
+/// A series ends after this long without a repeat. Also the interval between sweeps for ended series.
 const ENDS_AFTER: Duration = Duration::from_secs(360);
-/// After so many looks a series that goes on is written down again: events expire after an hour.
+/// Number of sweeps between refreshes of an ongoing series. Events expire after an hour.
 const RENEWED_AFTER: u32 = 5;
-/// Events that are remembered; what goes beyond is told as if it were new.
+/// Maximum number of tracked events. Beyond it, each occurrence is sent as a new event.
 const REMEMBERED_MAX: usize = 16_384;
 
 /// Alias of [`SeriesEvent`].
@@ -29,19 +29,19 @@ pub type Happening = SeriesEvent;
 /// One occurrence of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SeriesEvent {
-    /// The component that tells it.
+    /// The reporting controller.
     pub by: String,
-    /// The object that it is about.
+    /// The object that the event is about.
     pub regarding: ObjectReference,
-    /// Another one that has to do with it.
+    /// An optional secondary object.
     pub related: Option<ObjectReference>,
-    /// Whether it is good news.
+    /// The event's severity.
     pub type_: EventType,
-    /// Why, in one word.
+    /// Machine-readable reason, such as `FailedScheduling`.
     pub reason: &'static str,
-    /// What was done, in one word.
+    /// Machine-readable action, such as `Scheduling`.
     pub action: &'static str,
-    /// The same for a person.
+    /// Human-readable description.
     pub note: String,
 }
 
@@ -97,13 +97,13 @@ impl SeriesRecorder {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PendingEvent {
     happening: Arc<SeriesEvent>,
-    /// When it happened first.
+    /// Time of the first occurrence.
     first: Timestamp,
-    /// How often, and when last, where it was more than once.
+    /// The count and last observed time, if the event has repeated.
     series: Option<(u32, Timestamp)>,
 }
 
-/// What has happened lately.
+/// Cache of recent events, used to detect repeats.
 #[derive(Default)]
 struct Known {
     hasher: RandomState,
@@ -112,12 +112,12 @@ struct Known {
 }
 
 impl Known {
-    /// What to write down now, if anything.
+    /// Records an occurrence. Returns an event to send for the first and second occurrence only.
     fn observe(&mut self, happening: Arc<SeriesEvent>, at: Timestamp) -> Option<PendingEvent> {
         let key = self.key(&happening);
         let Some(known) = self.events.get_mut(&key) else {
             let told = PendingEvent { happening, first: at, series: None };
-            // Good news about an object come once.
+            // Normal events are not expected to repeat, so only warnings are tracked.
             if told.happening.type_ == EventType::Warning && self.events.len() < REMEMBERED_MAX {
                 self.events.insert(key, told.clone());
             }
@@ -129,14 +129,15 @@ impl Known {
         is_first_repeat.then(|| known.clone())
     }
 
-    /// What is the same when it happens again. Numbers in a note change with every node and pod, and say nothing new.
+    /// The deduplication key. Digits in the note are ignored, because counts change with every node and pod.
     fn key(&self, happening: &SeriesEvent) -> u64 {
         let SeriesEvent { by, regarding, related, type_, reason, action, note } = happening;
         let words: String = note.chars().filter(|letter| !letter.is_ascii_digit()).collect();
         self.hasher.hash_one((by, regarding, related, type_, reason, action, words))
     }
 
-    /// Forgets what has not happened again for long. Returns series to write down: those that have ended, and now and then all.
+    /// Evicts events that have not repeated for `ENDS_AFTER`. Returns the series to send: those that ended and, periodically,
+    /// all.
     fn look(&mut self, now: Timestamp) -> Vec<PendingEvent> {
         let last = |told: &PendingEvent| told.series.map_or(told.first, |(_, last)| last);
         let is_over = |told: &PendingEvent| now.duration_since(last(told)).unsigned_abs() >= ENDS_AFTER;
@@ -163,7 +164,7 @@ impl Sink {
         if let Some(series) = series(told) {
             let (name, patch) = (name(&regarding.name, told.first), json!({ "series": series }));
             match self.client.patch::<Value>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
-                // Events expire, and some were never sent.
+                // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
             }
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_makes_a_series_whose_end_is_told() {
+    fn repeat_starts_a_series_whose_final_count_is_sent() {
         let mut known = Known::default();
         let mut observe = |second| {
             let told = known.observe(happening("a", &format!("{second} of 5 nodes are full")), at(second));
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_that_goes_on_is_told_again_before_its_event_expires() {
+    fn ongoing_series_is_refreshed_before_its_event_expires() {
         let mut known = Known::default();
         let told: usize = (0..10)
             .map(|look| {
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn event_cache_is_bounded() {
         let mut known = Known::default();
         for number in 0..REMEMBERED_MAX + 10 {
             assert!(known.observe(happening(&number.to_string(), "full"), at(0)).is_some());

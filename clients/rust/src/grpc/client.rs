@@ -180,7 +180,7 @@ impl Client {
         })
     }
 
-    /// Runs `attempt`, which also gets the remaining time, until it succeeds, fails for good or the deadline passes.
+    /// Runs `attempt`, which also gets the remaining time, until it succeeds, fails permanently or the deadline passes.
     async fn call<T>(
         &self,
         access: Access,

@@ -41,7 +41,7 @@ pub struct Config {
     pub context: String,
     /// The context's namespace, or `default`. The client only reports it: each request names its own namespace.
     pub namespace: String,
-    /// Its part before the first slash is the default field manager.
+    /// The `User-Agent` header. The part before the first slash is the default field manager.
     pub user_agent: String,
     /// Deadline of a unary call, retries included, and of opening a stream. Default: 60 s.
     pub timeout: Duration,

@@ -130,7 +130,7 @@ impl Connection {
             .handshake(TokioIo::new(Box::new(stream)))
             .await
             .map_err(|error| failed(root_cause(&error)))?;
-        // Its error also reaches every open stream.
+        // A driver error is also reported to every open stream.
         tokio::spawn(driver);
         Ok(Self { endpoint: Arc::new(endpoint), sender })
     }

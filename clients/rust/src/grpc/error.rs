@@ -40,7 +40,7 @@ pub enum Error {
     Unsupported {
         /// URL of the server.
         server: String,
-        /// What the server returned.
+        /// Description of the server's response.
         message: String,
     },
     /// The kubeconfig or another setting cannot be used.

@@ -9,7 +9,8 @@ use super::{Error, proto};
 /// The largest integer that a Struct's number holds exactly.
 const EXACT_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
 
-/// Names a resource, such as `resource("apps/v1", "deployments", "default")`. An empty namespace means all, or none.
+/// Names a resource, such as `resource("apps/v1", "deployments", "default")`. An empty namespace means all namespaces, or a
+/// cluster-scoped resource.
 ///
 /// A subresource follows the plural: `deployments/scale`.
 #[must_use]

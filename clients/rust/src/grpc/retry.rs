@@ -21,7 +21,7 @@ pub(super) fn backoff(retries: u32) -> Duration {
     BACKOFF_BASE.saturating_mul(1 << retries.min(16)).min(BACKOFF_MAX)
 }
 
-/// Up to half as long again.
+/// Adds up to 50% of random jitter.
 pub(super) fn jitter(delay: Duration) -> Duration {
     delay.mul_f64(rand::random_range(1.0..1.5))
 }

@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-/// Which lease, and how fast it changes hands.
+/// The Lease to compete for, and the failover timing.
 #[derive(Clone, Debug)]
 pub struct LeaderOptions {
     /// Namespace of the Lease.
     pub namespace: String,
     /// Name of the Lease.
     pub name: String,
-    /// Who is asking; unique among the candidates.
+    /// This candidate's `holderIdentity`; must be unique among the candidates.
     pub identity: String,
-    /// How long a claim holds that is not renewed, where the API answers at once.
+    /// Minimum Lease duration, used while the API server responds quickly.
     pub lease_duration: Duration,
-    /// How long it holds at most where the API takes its time.
+    /// Upper bound to which the duration grows when the API server is slow.
     pub lease_duration_max: Duration,
     /// The holder stops after this long without a renewal; less than `lease_duration`.
     pub renew_deadline: Duration,
-    /// Wait between two attempts.
+    /// Delay between attempts to acquire or renew the Lease.
     pub retry_period: Duration,
 }
 
 impl LeaderOptions {
-    /// A lease in `kube-system` that the next one takes over within five seconds.
+    /// Defaults: a Lease in `kube-system`, with failover within five seconds.
     #[must_use]
     pub fn new(name: &str, identity: &str) -> Self {
         Self {
@@ -36,18 +36,18 @@ impl LeaderOptions {
         }
     }
 
-    /// How long a claim holds, in whole seconds, after one that took so long: the next has to be through before it ends.
+    /// The Lease duration, in whole seconds, given the last attempt's latency. The next renewal must complete before it expires.
     pub(super) fn lasts(&self, took: Duration) -> Duration {
         let lasts = Duration::from_secs((3 * took + Duration::from_secs(2)).as_secs());
         lasts.clamp(self.lease_duration, self.lease_duration_max)
     }
 
-    /// How long before its end nobody acts on a claim any more.
+    /// How long before the Lease expires its holder stops acting.
     pub(super) fn margin(&self) -> Duration {
         self.lease_duration - self.renew_deadline
     }
 
-    /// How long one attempt may take.
+    /// Timeout of one attempt to acquire or renew.
     pub(super) fn attempt_max(&self) -> Duration {
         2 * self.renew_deadline
     }

@@ -13,7 +13,7 @@ use crate::{
     transport::{ResponseBody, Transport},
 };
 
-/// Until when a leader may act.
+/// A leadership term, with the deadline until which the leader may act.
 pub struct Tenure {
     until: Mutex<Instant>,
     renewed: Notify,
@@ -21,29 +21,29 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    /// One that is over with `over`, whatever time is left.
+    /// Cancelling `over` ends the tenure regardless of the deadline.
     pub fn new(until: Instant, over: CancellationToken) -> Self {
         Self { until: Mutex::new(until), renewed: Notify::new(), over }
     }
 
-    /// Until when it lasts that is not renewed.
+    /// The current deadline.
     pub fn until(&self) -> Instant {
         *self.until.lock()
     }
 
-    /// Lets it last no longer than that.
+    /// Moves the deadline to `until` if that is earlier.
     pub fn shorten(&self, until: Instant) {
         let mut current = self.until.lock();
         *current = until.min(*current);
     }
 
-    /// Lets whoever waits go on.
+    /// Sets a new deadline and wakes the requests that are waiting for a renewal.
     pub fn renew(&self, until: Instant) {
         *self.until.lock() = until;
         self.renewed.notify_waiters();
     }
 
-    /// Waits while nobody can tell whether the Lease is still its own; says whether it is.
+    /// Returns whether the Lease is still held. Past the deadline, waits until it is renewed or the tenure ends.
     async fn lasts(&self) -> bool {
         loop {
             let renewed = self.renewed.notified();
@@ -63,9 +63,9 @@ impl Tenure {
 
 /// A transport that sends requests only while the Lease is held.
 pub struct FencedTransport {
-    /// The way to the API.
+    /// The underlying transport.
     pub transport: Arc<dyn Transport>,
-    /// As long as which it is open.
+    /// The term during which requests are allowed.
     pub tenure: Arc<Tenure>,
 }
 

@@ -142,7 +142,7 @@ impl<T: Serialize> Saver<T> {
         let (encoded, encoding) = (serde_json::to_vec(&objects), start.elapsed());
         if let Err(error) = encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes)) {
             tracing::warn!(path = %self.file.display(), %error, "cannot save a checkpoint");
-            // An outdated one would undo newer changes at the next start.
+            // A stale checkpoint would undo newer changes at the next start.
             drop(fs::remove_file(&self.file));
         }
         encoding

@@ -33,7 +33,7 @@ fn write(directory: &TempDir, name: &str, content: impl AsRef<[u8]>) -> PathBuf 
 }
 
 #[test]
-fn every_way_to_save_the_file_gives_the_same_settings() {
+fn kubeconfig_loads_with_crlf_bom_utf16_or_json() {
     let (directory, with_mark) = (directory(), format!("\u{feff}{KUBECONFIG}"));
     let json = serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value).unwrap();
     let utf16 = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -70,7 +70,7 @@ fn the_first_file_wins_and_paths_are_relative_to_their_file() {
 }
 
 #[test]
-fn errors_name_their_cause_and_no_credential() {
+fn errors_state_the_cause_without_leaking_credentials() {
     let directory = directory();
     for (old, new, expected) in [
         ("current-context: dev", "", "current-context is not set"),

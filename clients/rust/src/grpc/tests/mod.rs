@@ -49,7 +49,7 @@ fn client(servers: &Servers) -> Client {
 }
 
 #[tokio::test]
-async fn a_read_moves_on_to_the_next_server() {
+async fn read_fails_over_to_the_next_server() {
     let large = Object { json: vec![b' '; 8 << 20].into(), ..Default::default() };
     let servers = Servers::start(3, [Reply::Reset, failure(unavailable()), message(&large), ok()]).await;
     let client = client(&servers);
@@ -59,7 +59,7 @@ async fn a_read_moves_on_to_the_next_server() {
 }
 
 #[tokio::test]
-async fn a_write_is_repeated_only_if_no_server_has_run_it() {
+async fn write_is_retried_only_if_no_server_processed_it() {
     let throttled = Status::too_many_requests("too many requests", 1);
     let budget = throttled.clone().with_cause("DisruptionBudget", "needs 2 healthy pods", "");
     let servers = Servers::start(2, [Reply::Reset, failure(unavailable()), failure(budget), failure(throttled), ok()]).await;
@@ -88,7 +88,7 @@ async fn a_server_that_refuses_or_stalls_the_connection_is_skipped() {
 }
 
 #[tokio::test]
-async fn other_servers_and_silence_are_reported() {
+async fn non_grpc_responses_and_timeouts_are_reported() {
     let servers = Servers::start(1, [Reply::Http(404), Reply::Http(403), Reply::Http(401)]).await;
     let client = client(&servers);
     for _ in 0..2 {
@@ -137,7 +137,7 @@ async fn calls_carry_the_token_the_impersonation_and_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_watch_that_breaks_among_its_initial_events_loses_and_repeats_nothing() {
+async fn watch_interrupted_during_initial_events_delivers_each_event_once() {
     let replies = [
         events(&[("ADDED", "7")], Err(unavailable())),
         events(&[("ADDED", "7"), ("ADDED", "3"), ("BOOKMARK", "9")], Ok(())),
