@@ -9,22 +9,22 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::EndpointUrl as Place;
 
-/// Where connections come in.
+/// A TCP or Unix socket address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// HOST:PORT; port 0 takes any.
+    /// `HOST:PORT`; port 0 selects a free port.
     Port(String),
-    /// A socket's file, in the working directory if the path does not begin with `/`.
+    /// A Unix socket path, absolute or relative to the working directory.
     File(PathBuf),
 }
 
 impl Address {
-    /// Whether clients can call this side by its name, as etcd's do with a file's: HTTP/2 wants it to be
-    /// what a URL may have in the place of host and port.
+    /// Whether the address is usable as an HTTP/2 `:authority`. For a Unix socket, etcd clients send the file name, so it must be
+    /// a valid URL authority.
     #[must_use]
     pub fn is_callable(&self) -> bool {
         let Self::File(path) = self else { return true };
@@ -45,9 +45,9 @@ impl fmt::Display for Address {
 /// A parsed listen or advertise URL: an address, and whether it uses TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointUrl {
-    /// The address.
+    /// The host and port, or the socket path.
     pub address: Address,
-    /// Whether connections speak TLS.
+    /// Whether connections use TLS.
     pub tls: bool,
 }
 
@@ -57,22 +57,22 @@ impl From<std::net::SocketAddr> for EndpointUrl {
     }
 }
 
-/// Why a URL names no place. etcd's words, where etcd refuses.
+/// An invalid endpoint URL. The messages match etcd's for URLs that etcd also rejects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The scheme is unknown.
     #[error("URL scheme must be http, https, unix, or unixs")]
     Scheme,
-    /// More than host and port.
+    /// An HTTP or HTTPS URL has a path.
     #[error("URL must not contain a path")]
     Path,
-    /// Less than host and port.
+    /// The address is not of the form `host:port`.
     #[error("URL address does not have the form \"host:port\"")]
     HostPort,
-    /// A socket without a file.
+    /// A Unix socket URL has no path.
     #[error("URL has no socket path: use unix://NAME (in the working directory) or unix:///DIRECTORY/NAME")]
     NoFile,
-    /// A file's name with letters that mean something else in a URL.
+    /// The socket path contains an unescaped `%`, `?` or `#`.
     #[error("invalid URL escape: write the characters %, ? and # in a socket path as %25, %3F and %23")]
     Escape,
 }
@@ -84,7 +84,7 @@ impl FromStr for EndpointUrl {
         let Some((scheme, rest)) = url.split_once(':') else { return Err(UrlError::Scheme) };
         let address = match scheme {
             "http" | "https" => port(rest.strip_prefix("//").ok_or(UrlError::HostPort)?)?,
-            // Clients of etcd write `unix:NAME` too.
+            // etcd clients also use the form `unix:NAME`.
             "unix" | "unixs" => file(rest.strip_prefix("//").unwrap_or(rest))?,
             _ => return Err(UrlError::Scheme),
         };
@@ -104,7 +104,7 @@ fn port(address: &str) -> Result<Address, UrlError> {
     Ok(Address::Port(address.to_owned()))
 }
 
-/// As with etcd, what stands in the place of host and port is the beginning of the file's path.
+/// As in etcd, the URL's authority is the start of the socket path.
 fn file(path: &str) -> Result<Address, UrlError> {
     let whole = |(at, _): (usize, &str)| {
         let digits = path.as_bytes().get(at + 1..at + 3);
@@ -121,8 +121,8 @@ fn file(path: &str) -> Result<Address, UrlError> {
 }
 
 impl EndpointUrl {
-    /// The name that a certificate shown here has to have: the host, or, as with etcd's clients, the
-    /// file's name up to a colon.
+    /// The name that the server certificate must match: the host or, as in etcd clients, the socket's file name up to the first
+    /// colon.
     #[must_use]
     pub fn host(&self) -> &str {
         match &self.address {
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_name_ports_or_files() {
+    fn urls_parse_to_tcp_or_unix_addresses() {
         let place = |url: &str| url.parse::<EndpointUrl>().unwrap();
         let port = |address: &str| Address::Port(address.to_owned());
         assert_eq!(place("http://a:1"), EndpointUrl { address: port("a:1"), tls: false });
@@ -166,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_no_url_could_have_is_known() {
+    fn socket_name_must_be_a_valid_authority_to_be_callable() {
         for (path, callable) in [("/run/a b/etcd.sock", true), ("localhost:m10", true), ("a b", false), ("a:1:2", false)] {
             assert_eq!(Address::File(PathBuf::from(path)).is_callable(), callable, "{path}");
         }
     }
 
     #[test]
-    fn certificates_name_the_host_or_the_file() {
+    fn tls_server_name_is_host_or_socket_file_name() {
         for (url, expected) in [
             ("https://a:1", "a"),
             ("https://[::1]:1", "::1"),

@@ -8,23 +8,23 @@ use std::future::Future;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
-/// Whether the caller's runtime has several threads. Outside of any, threads are at hand too.
+/// Whether the caller's runtime is multi-threaded. Also true outside a runtime.
 fn has_threads() -> bool {
     Handle::try_current().map_or(true, |handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
-/// Does something that takes a while.
+/// Runs blocking work on the blocking pool and waits for its result.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
     if has_threads() { tokio::task::spawn_blocking(work).await } else { Ok(work()) }
 }
 
-/// Does something for which two changes of thread would cost more than it does itself. Other tasks
-/// move away meanwhile.
+/// Runs blocking work that is cheaper than two thread switches on the current thread. Other tasks move to another worker
+/// meanwhile.
 pub fn here<T>(work: impl FnOnce() -> T) -> T {
     if has_threads() { tokio::task::block_in_place(work) } else { work() }
 }
 
-/// Does something that nobody waits for.
+/// Runs blocking work in the background, without waiting for it.
 pub fn aside(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
         Ok(runtime) if has_threads() => drop(runtime.spawn_blocking(work)),
@@ -32,7 +32,7 @@ pub fn aside(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Does something that blocks again and again, for as long as it lasts.
+/// Runs a long-lived future that blocks repeatedly on a dedicated thread.
 pub fn apart(name: &str, work: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
     if has_threads() {
         let thread = std::thread::Builder::new().name(name.to_owned());

@@ -6,23 +6,23 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Bytes of a piece.
+/// Capacity of a pooled buffer.
 pub const PIECE_BYTES: usize = 64 * 1024;
-/// What is no longer than this lies in room of its own.
+/// Data up to this size uses an ordinary allocation instead of a pooled buffer.
 const SHORT_BYTES: usize = 1024;
-/// Pieces that wait to be used again.
+/// Maximum number of free buffers in the pool.
 const KEPT_MAX: usize = 64;
 
 #[derive(Default)]
 struct Kept {
     pieces: Vec<Vec<u8>>,
-    /// How many of them nobody has needed since the last look.
+    /// Number of buffers that have been unused since the last `tidy`.
     idle: usize,
 }
 
 static KEPT: Mutex<Kept> = Mutex::new(Kept { pieces: Vec::new(), idle: 0 });
 
-/// An empty piece.
+/// Takes an empty buffer from the pool, or allocates one.
 #[must_use]
 pub fn take() -> Vec<u8> {
     let mut kept = KEPT.lock();
@@ -32,8 +32,8 @@ pub fn take() -> Vec<u8> {
     piece.unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES))
 }
 
-/// Makes room for so many bytes more behind what is written. What stays short gets no whole piece; what grows gets one at once,
-/// and is copied no more.
+/// Reserves capacity for `more` bytes. Small data stays in an ordinary allocation; once it grows, it moves to a pooled buffer to
+/// avoid repeated copying.
 pub fn reserve(written: &mut Vec<u8>, more: usize) {
     let needed = written.len() + more;
     if needed <= written.capacity() {
@@ -48,8 +48,8 @@ pub fn reserve(written: &mut Vec<u8>, more: usize) {
     *written = piece;
 }
 
-/// What was written. Room of another size than a piece's does not come back. A piece that is nearly empty comes back at once: a
-/// client that reads slowly would keep it.
+/// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly empty one is copied and
+/// returned at once, because a slow client would otherwise hold on to it.
 #[must_use]
 pub fn written(bytes: Vec<u8>) -> Bytes {
     if bytes.capacity() != PIECE_BYTES {
@@ -59,7 +59,7 @@ pub fn written(bytes: Vec<u8>) -> Bytes {
     if piece.0.len() <= PIECE_BYTES / 4 { Bytes::copy_from_slice(&piece.0) } else { Bytes::from_owner(piece) }
 }
 
-/// Gives back what nobody has needed since the last call.
+/// Frees the buffers that have been unused since the last call.
 pub fn tidy() {
     let mut kept = KEPT.lock();
     let needed = kept.pieces.len() - kept.idle;
@@ -92,7 +92,7 @@ impl Drop for Lent {
 mod tests {
     use super::*;
 
-    /// Writes so many bytes to a piece; whether its room waits for the next one.
+    /// Writes `length` bytes to a pooled buffer and checks whether the buffer returns to the pool.
     fn comes_back(length: usize) -> bool {
         let mut piece = take();
         piece.resize(length, b'a');
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_gets_a_piece_and_what_is_short_or_long_its_own_room() {
+    fn only_medium_sized_data_uses_a_pooled_buffer() {
         let mut written = Vec::new();
         for (more, expected) in
             [(10, 0..SHORT_BYTES), (SHORT_BYTES, PIECE_BYTES..PIECE_BYTES + 1), (PIECE_BYTES, PIECE_BYTES + 1..usize::MAX)]
@@ -121,8 +121,8 @@ mod tests {
     }
 
     #[test]
-    fn room_is_used_again_and_given_back_when_idle() {
-        // Other tests take from the same room, now and then what has just come back.
+    fn buffers_are_reused_and_freed_when_idle() {
+        // Retry, because concurrent tests share the pool and may take the returned buffer.
         assert!((0..100).any(|_| comes_back(100)));
         assert!((0..100).any(|_| comes_back(PIECE_BYTES / 2)));
         tidy();

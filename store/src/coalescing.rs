@@ -13,24 +13,24 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::CoalescingIo as Gathering;
 
-/// Bytes that gather at most before they are written.
+/// Number of buffered bytes at which they are written before the turn ends.
 const GATHERED_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of room that a connection keeps for the next turn.
+/// Maximum buffer capacity that a connection keeps between turns.
 const KEPT_BYTES_MAX: usize = 4 * 1024;
-/// Bytes of room for a turn that says more: what may gather, and one more frame. Of a longer write this much is taken.
+/// Capacity of the large buffer: the write threshold plus one more frame. Longer writes are accepted only in part.
 const ROOM_BYTES: usize = GATHERED_BYTES_MAX + 20 * 1024;
 
 thread_local! {
-    /// Room that this thread's connections lend each other: new room for each piece of a long answer would cost more than the
-    /// piece, for the kernel clears it first.
+    /// A large buffer shared by this thread's connections. Allocating one per chunk of a long response would cost more than the
+    /// chunk itself, because the kernel zeroes new memory.
     static ROOM: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A connection that gathers what is written to it in a turn; clones share it.
+/// A connection that buffers writes during a turn. Clones share the connection.
 pub struct CoalescingIo<S>(Arc<Mutex<Gathered<S>>>);
 
 impl<S> Clone for CoalescingIo<S> {
@@ -43,27 +43,27 @@ struct Gathered<S> {
     connection: S,
     bytes: Vec<u8>,
     sent: usize,
-    /// Nothing of what was sent waits in the connection: TLS takes more than the socket has room for.
+    /// Whether the inner connection has been flushed. TLS accepts more data than the socket can take.
     is_flushed: bool,
     is_in_turn: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
-    /// Gathers nothing until a turn begins.
+    /// Wraps a connection. Writes pass through until a turn begins.
     pub fn new(connection: S) -> Self {
         let (bytes, sent) = Default::default();
         Self(Arc::new(Mutex::new(Gathered { connection, bytes, sent, is_flushed: true, is_in_turn: false })))
     }
 
-    /// From now on what is written waits for the turn's end.
+    /// Starts buffering writes until the turn ends.
     pub fn begin_turn(&self) {
         self.0.lock().is_in_turn = true;
     }
 
-    /// Writes what the turn has gathered, as far as there is room; the rest wakes the task.
+    /// Writes as much buffered data as the socket accepts. If some remains, the task is woken when the socket is writable.
     ///
     /// # Errors
-    /// Nobody is there any more.
+    /// The connection is closed or broken.
     pub fn end_turn(&self, context: &mut Context<'_>) -> Result<(), IoError> {
         let mut gathered = self.0.lock();
         gathered.is_in_turn = false;
@@ -73,18 +73,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
         }
     }
 
-    /// Polls what writes to this connection, as a turn.
+    /// Polls `writer`, a future that writes to this connection, as one turn.
     pub fn poll_turn<F: Future>(&self, writer: Pin<&mut F>, context: &mut Context<'_>) -> Poll<F::Output> {
         self.begin_turn();
         let answer = writer.poll(context);
-        // Whoever reads from the connection hears that it has ended.
+        // The read side detects a closed connection.
         let _ = self.end_turn(context);
         answer
     }
 }
 
 impl<S: AsyncWrite + Unpin> Gathered<S> {
-    /// Takes bytes that will leave with the turn, as many as there is room for; returns how many.
+    /// Buffers as many bytes as fit and returns their number.
     fn gather(&mut self, slices: &[IoSlice<'_>]) -> usize {
         let wanted: usize = slices.iter().map(|slice| slice.len()).sum();
         let length = self.bytes.len() + wanted.min(ROOM_BYTES.saturating_sub(self.bytes.len()));
@@ -115,7 +115,7 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
             self.bytes.clear();
             if self.bytes.capacity() > KEPT_BYTES_MAX {
                 let room = std::mem::take(&mut self.bytes);
-                // One that grew by itself is too small for the next long answer.
+                // A buffer that grew by ordinary reallocation is too small for the next long response.
                 if room.capacity() >= ROOM_BYTES {
                     ROOM.set(room);
                 }
@@ -153,12 +153,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<S> {
         Poll::Ready(Ok(gathered.gather(slices)))
     }
 
-    /// Otherwise HTTP/1.1 copies a whole answer to one place, however long it is, and keeps that with the connection.
+    /// Without vectored writes, HTTP/1.1 copies a whole response, of any size, into one buffer that the connection retains.
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    /// In a turn its end does so.
+    /// During a turn, the flush is deferred until the turn ends.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), IoError>> {
         let mut gathered = self.0.lock();
         if gathered.is_in_turn {
@@ -186,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes everything, as TLS does, and hands it on where there is room.
+    /// Accepts all writes, as TLS does, and delivers them on flush only if `has_room` is set.
     struct Narrow {
         taken: Vec<u8>,
         has_room: Arc<AtomicBool>,
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_answer_leaves_once_there_is_room() {
+    fn pending_data_is_flushed_once_socket_is_writable() {
         let (has_room, arrived) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room: has_room.clone(), arrived: arrived.clone() });
         let mut context = Context::from_waker(Waker::noop());
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_turn_is_one_write_and_outside_of_turns_nothing_waits() {
+    async fn writes_are_coalesced_in_a_turn_and_pass_through_outside() {
         let (ours, mut theirs) = duplex(1 << 20);
         let gathering = CoalescingIo::new(ours);
         let mut writer = gathering.clone();
@@ -250,14 +250,14 @@ mod tests {
             let length = theirs.read(&mut said).await.unwrap();
             assert_eq!(&said[..length], b"frame frame frame ");
         });
-        // What has taken over the connection has no turns.
+        // An upgraded connection is written outside any turn.
         gathering.clone().write_all(b"raw").await.unwrap();
         let length = theirs.read(&mut said).await.unwrap();
         assert_eq!(&said[..length], b"raw");
     }
 
     #[test]
-    fn a_long_write_is_taken_in_pieces_and_leaves_no_more_room_than_a_piece() {
+    fn long_write_is_chunked_and_buffer_stays_bounded() {
         let (has_room, arrived) = (Arc::new(AtomicBool::new(true)), Arc::new(Mutex::new(Vec::new())));
         let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room, arrived: arrived.clone() });
         let mut context = Context::from_waker(Waker::noop());

@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Makes a folder and those above it, for their owner's eyes alone as etcd makes them, each synced into the one above: syncing a file, and its folder, does not save the
-/// folder's own name, without which all that was synced below it is gone (POSIX says nothing else of `fsync`).
+/// Creates a directory and its ancestors with mode 0700, as etcd does, and syncs each one's parent. Under POSIX, `fsync` of a
+/// file and its directory does not persist the directory's own entry, without which everything below it is lost.
 ///
-/// One that is there is synced too, for whoever made it may have died before; that fails silently only where the folder
-/// above may not be read.
+/// The parent of an existing directory is synced too, because its creator may have crashed before doing so. In that case only, an
+/// unreadable parent is ignored.
 pub fn make(folder: &Path) -> io::Result<()> {
     let above = above(folder);
     let create = || DirBuilder::new().mode(0o700).create(folder);
@@ -33,7 +33,7 @@ pub fn make(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// The folder that has the name of a file, or of another folder.
+/// The parent directory of a path; `.` for a bare name.
 #[must_use]
 pub fn above(path: &Path) -> Option<&Path> {
     path.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above })
@@ -44,19 +44,19 @@ pub fn above(path: &Path) -> Option<&Path> {
 pub struct DirectoryGuard(PathBuf);
 
 impl DirectoryGuard {
-    /// One that is there, or is about to be.
+    /// Guards `path`, which need not exist yet.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self(path)
     }
 
-    /// Where it is.
+    /// The guarded directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Removes it now. Blocks.
+    /// Removes the directory immediately. Blocks.
     pub fn remove(mut self) {
         drop(fs::remove_dir_all(std::mem::take(&mut self.0)));
     }
@@ -66,7 +66,7 @@ impl Drop for DirectoryGuard {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.0);
         if !path.as_os_str().is_empty() {
-            // Large files take a while, and this may be consensus. What is left after all goes with the next start.
+            // Removing large files is slow, and this may run on the Raft task. Leftovers are removed at the next start.
             crate::blocking::aside(move || drop(fs::remove_dir_all(path)));
         }
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_above_are_made_and_one_that_is_there_is_fine() {
+    fn make_creates_parents_and_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("a/b/c");
         make(&folder).unwrap();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_the_way_is_an_error() {
+    fn make_fails_if_a_path_component_is_a_file() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("a"), b"").unwrap();
         assert!(make(&root.path().join("a")).is_err());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Reads one; `None` where it is none.
+/// Parses a duration; `None` if it is malformed or negative.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_writes_them() {
+    fn go_duration_syntax_is_parsed() {
         let check = |text: &str, expected: Option<u64>| assert_eq!(parse(text), expected.map(Duration::from_millis), "{text}");
         check("0", Some(0));
         check("300ms", Some(300));

@@ -28,7 +28,7 @@ pub enum Error {
     /// An unknown sort order or target.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// The revision lies before the last compaction.
+    /// The revision is older than the compact revision.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
     /// The revision does not exist yet.
@@ -40,7 +40,7 @@ pub enum Error {
     /// A lease with this identifier exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// The lease would live longer than etcd allows.
+    /// The TTL exceeds etcd's maximum.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
     /// The request exceeds the size that fits into one proposal.
@@ -52,7 +52,7 @@ pub enum Error {
     /// No leader is known.
     #[error("etcdserver: no leader")]
     NoLeader,
-    /// This member does not lead.
+    /// This member is not the leader.
     #[error("etcdserver: not leader")]
     NotLeader,
     /// The leader changed while the request waited; whether it took effect is unknown.
@@ -61,16 +61,16 @@ pub enum Error {
     /// The request took too long; whether it took effect is unknown.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// The leader went away with the request; whether it took effect is unknown.
+    /// The leader failed while the request was in flight; whether it took effect is unknown.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     TimeoutLeaderFailure,
-    /// The connection to the leader broke with the request; whether it took effect is unknown.
+    /// The connection to the leader was lost while the request was in flight; whether it took effect is unknown.
     #[error("etcdserver: request timed out, possibly due to connection lost")]
     TimeoutConnectionLost,
     /// This member could not catch up in time.
     #[error("etcdserver: request timed out, waiting for the applied index took too long")]
     TimeoutWaitAppliedIndex,
-    /// The member shuts down.
+    /// The member is shutting down.
     #[error("etcdserver: server stopped")]
     Stopped,
     /// Stored data fails its checks.
@@ -82,58 +82,58 @@ pub enum Error {
     /// Another member has one of these peer URLs.
     #[error("etcdserver: Peer URLs already exists")]
     PeerUrlExists,
-    /// Peer URLs that make no sense.
+    /// The peer URLs are malformed.
     #[error("etcdserver: given member URLs are invalid")]
     MemberBadUrls,
-    /// A change of membership would leave too few members that ever started.
+    /// The membership change would leave too few started members.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     MemberNotEnoughStarted,
-    /// A promotion of a member that votes already.
+    /// The member to promote is already a voter.
     #[error("etcdserver: can only promote a learner member")]
     MemberNotLearner,
-    /// A promotion of a learner that lacks too much of the log.
+    /// The learner to promote is too far behind the leader.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
-    /// As many learners as there may be.
+    /// The cluster already has the maximum number of learners.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// A change of membership while members are missing.
+    /// The membership change is unsafe while members are unreachable.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy,
-    /// Leadership can only go to a voter.
+    /// Leadership can be transferred only to a voter.
     #[error("etcdserver: bad leader transferee")]
     BadLeaderTransferee,
-    /// Learners answer little.
+    /// Learners do not serve this RPC.
     #[error("etcdserver: rpc not supported for learner")]
     NotSupportedForLearner,
     /// This member is no longer part of the cluster.
     #[error("the member has been permanently removed from the cluster")]
     MemberRemoved,
-    /// Keys and values take all the room that they may.
+    /// The storage quota is exhausted.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// A version that is no MAJOR.MINOR.
+    /// The downgrade target is not of the form MAJOR.MINOR.
     #[error("etcdserver: wrong downgrade target version format")]
     WrongDowngradeVersionFormat,
-    /// A version to which this one cannot go back.
+    /// The cluster cannot be downgraded to the target version.
     #[error("etcdserver: invalid downgrade target version")]
     InvalidDowngradeTargetVersion,
-    /// Nothing to cancel.
+    /// There is no downgrade to cancel.
     #[error("etcdserver: no inflight downgrade job")]
     NoInflightDowngrade,
-    /// Users and permissions are not switched on.
+    /// The request requires authentication to be enabled.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
-    /// There must be a user `root` first.
+    /// Enabling authentication requires a user `root`.
     #[error("etcdserver: root user does not exist")]
     RootUserNotExist,
-    /// The user `root` must have the role `root` first.
+    /// Enabling authentication requires the user `root` to have the role `root`.
     #[error("etcdserver: root user does not have root role")]
     RootRoleNotExist,
     /// A user of this name exists.
     #[error("etcdserver: user name already exists")]
     UserAlreadyExist,
-    /// A user needs a name.
+    /// The user name is empty, or the request has no credentials.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// No such user.
@@ -145,19 +145,19 @@ pub enum Error {
     /// No such role.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
-    /// A role needs a name.
+    /// The request has an empty role name.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
     /// A wrong name or password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// The user is known by its certificate alone.
+    /// The user can authenticate only by certificate.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPasswordUser,
     /// A permission is missing from the request.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
-    /// The user may not.
+    /// The user lacks the required permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
     /// The user does not have this role.
@@ -166,16 +166,16 @@ pub enum Error {
     /// The role does not have this permission.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// A token that is unknown or too old.
+    /// The token is unknown or has expired.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// What keeps users switched on cannot be taken away.
+    /// The change would remove the `root` user or role while authentication is enabled, or grants an invalid key range.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
-    /// Permissions changed since the token was made.
+    /// Permissions have changed since the token was issued.
     #[error("etcdserver: revision of auth store is old")]
     AuthOldRevision,
-    /// Something of ours failed; the text is for the log.
+    /// An internal failure; the text is intended for the log.
     #[error("{0}")]
     Internal(String),
 }
@@ -241,7 +241,7 @@ impl Error {
         }
     }
 
-    /// True where the request certainly had no effect and may be sent again.
+    /// Whether the request definitely had no effect and is safe to retry.
     #[must_use]
     pub fn certainly_not_applied(&self) -> bool {
         !matches!(
@@ -255,13 +255,13 @@ impl Error {
         )
     }
 
-    /// True where nobody knows whether the request took effect, and asking again may tell.
+    /// Whether the request's outcome is indeterminate and a retry may resolve it.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         matches!(self, Self::LeaderChanged | Self::Timeout | Self::TimeoutLeaderFailure | Self::TimeoutConnectionLost)
     }
 
-    /// All errors without a payload: the table by which a message becomes an error again.
+    /// All errors without a payload, for looking up an error by its message.
     pub(crate) const NAMED: [Self; 56] = [
         Self::EmptyKey,
         Self::KeyNotFound,
@@ -321,7 +321,7 @@ impl Error {
         Self::AuthOldRevision,
     ];
 
-    /// The error that another member named by its message.
+    /// Reconstructs an error from the message that another member sent.
     pub(crate) fn from_message(message: &str) -> Self {
         Self::NAMED
             .iter()
@@ -342,14 +342,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_names_its_error() {
+    fn errors_round_trip_through_their_messages() {
         for error in Error::NAMED {
             assert_eq!(Error::from_message(&error.to_string()), error);
         }
         assert_eq!(Error::from_message("else"), Error::Internal("else".to_owned()));
     }
 
-    /// What clients of etcd compare, in the order of [`Error::NAMED`].
+    /// The codes and messages that etcd clients match on, in the order of [`Error::NAMED`].
     const OF_ETCD: [(Code, &str); 55] = [
         (Code::InvalidArgument, "etcdserver: key is not provided"),
         (Code::InvalidArgument, "etcdserver: key not found"),
@@ -409,8 +409,8 @@ mod tests {
     ];
 
     #[test]
-    fn codes_and_messages_are_those_of_etcd() {
-        // That one is said between members alone.
+    fn codes_and_messages_match_etcd() {
+        // `MemberRemoved` is sent only between members.
         let told: Vec<Status> =
             Error::NAMED.into_iter().filter(|error| *error != Error::MemberRemoved).map(Status::from).collect();
         assert_eq!(told.len(), OF_ETCD.len());

@@ -14,60 +14,60 @@ use tokio::sync::Notify;
 
 use crate::duration;
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::FailPoint as Moment;
 
-/// One of them.
+/// A point in the code that corresponds to one of etcd's fail points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailPoint {
-    /// Consensus is about to write entries or to tell others that it leads, and does nothing else until then.
+    /// Before Raft writes entries or sends heartbeats. Blocks all other Raft activity.
     BeforeSave,
-    /// The log was just synced.
+    /// After the log is synced.
     AfterSave,
-    /// A leader is about to write entries and to send them.
+    /// Before a leader writes and sends entries.
     BeforeLeaderSend,
-    /// A follower is about to answer.
+    /// Before a follower responds.
     BeforeFollowerSend,
-    /// A snapshot has been received and is about to become durable, or did so.
+    /// Before a received snapshot is made durable.
     BeforeSaveSnapshot,
-    /// See [`FailPoint::BeforeSaveSnapshot`].
+    /// Follows [`FailPoint::BeforeSaveSnapshot`], once the snapshot is durable.
     AfterSaveSnapshot,
-    /// A snapshot is about to take the state's place, or did so.
+    /// Before a snapshot replaces the state.
     BeforeApplySnapshot,
-    /// Its files are about to be opened, or were.
+    /// Before a snapshot's files are opened.
     BeforeOpenSnapshot,
-    /// See [`FailPoint::BeforeOpenSnapshot`].
+    /// Follows [`FailPoint::BeforeOpenSnapshot`], once the files are open.
     AfterOpenSnapshot,
-    /// See [`FailPoint::BeforeApplySnapshot`].
+    /// Follows [`FailPoint::BeforeApplySnapshot`], once the state is replaced.
     AfterApplySnapshot,
-    /// Committed entries are about to be applied.
+    /// Before committed entries are applied.
     BeforeApply,
-    /// A change of membership is.
+    /// Before a membership change is applied.
     BeforeApplyMembership,
-    /// What entries do to the state is about to be written, or was.
+    /// Before the changes of applied entries are written to the database.
     BeforeCommit,
-    /// See [`FailPoint::BeforeCommit`].
+    /// Follows [`FailPoint::BeforeCommit`], once the changes are written.
     AfterCommit,
-    /// It is about to be seen by readers.
+    /// Before applied changes become visible to readers.
     BeforeVisible,
-    /// A part of what was compacted is about to be removed, or was.
+    /// Before a batch of compacted history is removed.
     BeforeCompactBatch,
-    /// See [`FailPoint::BeforeCompactBatch`].
+    /// Follows [`FailPoint::BeforeCompactBatch`], once the batch is removed.
     AfterCompactBatch,
-    /// The last part is.
+    /// Before the last batch of compacted history is removed.
     BeforeCompactEnd,
-    /// The last part was.
+    /// After the last batch of compacted history is removed.
     AfterCompactEnd,
-    /// The database is about to be written anew.
+    /// Before defragmentation rewrites the database.
     BeforeDefragment,
-    /// The file for that is opened, or all of it is done: both can fail.
+    /// Simulates a failure to open the output file of a defragmentation.
     OpenDefragmented,
-    /// See [`FailPoint::OpenDefragmented`].
+    /// Like [`FailPoint::OpenDefragmented`], but fails the defragmentation itself.
     Defragment,
-    /// Events are about to be sent to a watcher.
+    /// Before events are sent to a watcher.
     BeforeWatchResponse,
-    /// The time of a lease is about to be read or to begin anew.
+    /// Before a lease's remaining TTL is read or renewed.
     BeforeLeaseRenewed,
 }
 
@@ -99,23 +99,23 @@ const NAMES: [&str; 24] = [
     "beforeCheckpointInLeaseRenew",
 ];
 
-/// Those at which something can fail; nothing else happens there.
+/// The fail points that can return an error. No other action has an effect on them.
 const FALLIBLE: [FailPoint; 2] = [FailPoint::OpenDefragmented, FailPoint::Defragment];
 
-/// What happens at each: nothing, the end, a failure, or a wait of so many microseconds.
+/// Each fail point's action: `NOTHING`, `END` (abort), `FAILURE`, or a sleep duration in microseconds.
 static ACTS: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(NOTHING) }; NAMES.len()];
 const NOTHING: u64 = 0;
 const END: u64 = u64::MAX;
 const FAILURE: u64 = u64::MAX - 1;
-/// Why each of them fails.
+/// The error message of each fail point in `FALLIBLE`.
 static REASONS: [Mutex<String>; FALLIBLE.len()] = [const { Mutex::new(String::new()) }; FALLIBLE.len()];
 
-/// How many wait where etcd has locked its database.
+/// Number of threads sleeping at a fail point where etcd would hold its database lock.
 static LOCKED: AtomicUsize = AtomicUsize::new(0);
-/// Told when nobody does any more.
+/// Notified when such a sleep ends.
 static UNLOCKED: Notify = Notify::const_new();
 
-/// How long to wait at a moment; `None` nearly always.
+/// The sleep duration set for a fail point, if any. Aborts the process if the fail point is set to `panic`.
 fn wait_at(moment: FailPoint) -> Option<Duration> {
     match ACTS[moment as usize].load(Ordering::Relaxed) {
         NOTHING | FAILURE => None,
@@ -127,21 +127,21 @@ fn wait_at(moment: FailPoint) -> Option<Duration> {
     }
 }
 
-/// A moment has come, on a thread that may block.
+/// Evaluates a fail point on a thread that may block.
 pub fn reach(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         std::thread::sleep(time);
     }
 }
 
-/// A moment has come, in a task.
+/// Evaluates a fail point in an async task.
 pub async fn pass(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         tokio::time::sleep(time).await;
     }
 }
 
-/// A moment has come, on a thread that may block, during which nobody reads.
+/// Evaluates a fail point on a thread that may block, and blocks reads while it sleeps.
 pub fn reach_locked(moment: FailPoint) {
     if let Some(time) = wait_at(moment) {
         LOCKED.fetch_add(1, Ordering::Relaxed);
@@ -151,18 +151,18 @@ pub fn reach_locked(moment: FailPoint) {
     }
 }
 
-/// Somebody is about to read, which takes as long as others wait where nobody does.
+/// Called before a read. Waits while any thread sleeps in `reach_locked`.
 pub async fn read() {
     while LOCKED.load(Ordering::Relaxed) > 0 {
         let unlocked = UNLOCKED.notified();
-        // What is told before that is not heard.
+        // Check again: a notification sent before `notified()` is lost.
         if LOCKED.load(Ordering::Relaxed) > 0 {
             unlocked.await;
         }
     }
 }
 
-/// Why something fails, if it is made to.
+/// The error message, if the fail point is set to return one.
 pub fn failure(moment: FailPoint) -> Option<String> {
     let fails = ACTS[moment as usize].load(Ordering::Relaxed) == FAILURE;
     reason(moment as usize).filter(|_| fails).map(|reason| reason.lock().clone())
@@ -172,10 +172,10 @@ fn reason(place: usize) -> Option<&'static Mutex<String>> {
     FALLIBLE.iter().position(|moment| *moment as usize == place).map(|position| &REASONS[position])
 }
 
-/// Sets what is given in gofail's form: `name=term`, several with semicolons between them.
+/// Sets fail points from gofail's syntax: `name=term` pairs separated by semicolons.
 ///
 /// # Errors
-/// Says which is none.
+/// Describes the first invalid pair.
 pub fn set_all(text: &str) -> Result<(), String> {
     text.split(';').filter(|one| !one.is_empty()).try_for_each(|one| {
         let (name, term) = one.split_once('=').ok_or_else(|| format!("{one:?} is not of the form NAME=TERM"))?;
@@ -183,10 +183,10 @@ pub fn set_all(text: &str) -> Result<(), String> {
     })
 }
 
-/// Sets one.
+/// Sets one fail point.
 ///
 /// # Errors
-/// There is none of that name, or the term is not understood.
+/// The name is unknown or the term is invalid.
 pub fn set(name: &str, term: &str) -> Result<(), String> {
     let place = NAMES.iter().position(|known| *known == name).ok_or_else(|| format!("unknown fail point {name}"))?;
     let act = match (reason(place), returned(term)) {
@@ -220,7 +220,7 @@ fn parse(term: &str) -> Option<u64> {
     }
 }
 
-/// All of them, each with its term; an empty one says that nothing happens there.
+/// Lists all fail points with their terms. An empty term means disabled.
 pub fn all() -> impl Iterator<Item = (&'static str, String)> {
     let shown = |(place, act): (usize, &AtomicU64)| match act.load(Ordering::Relaxed) {
         NOTHING => String::new(),
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_are_read_as_gofail_has_them() {
+    fn gofail_terms_are_parsed() {
         assert_eq!(parse("panic"), Some(END));
         assert_eq!(parse(r#"sleep("1s")"#), Some(1_000_000));
         assert_eq!(parse("sleep(30)"), Some(30_000));
@@ -245,8 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn a_point_is_set_told_and_taken_back() {
-        // No other test comes to this moment.
+    fn fail_point_can_be_set_listed_and_disabled() {
+        // No other test reaches this fail point.
         let name = NAMES[FailPoint::BeforeDefragment as usize];
         set_all(&format!("{name}=sleep(1)")).unwrap();
         assert_eq!(all().find(|(known, _)| *known == name), Some((name, "sleep(\"1ms\")".to_owned())));

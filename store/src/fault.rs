@@ -1,7 +1,7 @@
 //! Bugs that can be injected into production code, so that the simulation can prove that its checks detect them. Without the
 //! `simulation` feature, which no release enables, none can be injected and the compiler removes them all.
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::InjectedBug as Mistake;
 
@@ -9,29 +9,29 @@ pub use self::InjectedBug as Mistake;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum InjectedBug {
-    /// A linearizable read answers from what is here, without asking anyone.
+    /// A linearizable read is served from local state without a read index.
     StaleRead = 1,
-    /// A watch leaves an event out now and then.
+    /// A watch occasionally skips an event.
     SkippedEvent,
-    /// A watch tells an event twice now and then.
+    /// A watch occasionally sends an event twice.
     RepeatedEvent,
     /// A follower acknowledges entries before it has them.
     EarlyAcknowledgement,
-    /// The log is purged up to where the state machine is, flushed or not.
+    /// The log is purged up to the applied index, whether or not the state is flushed.
     PurgeUnflushed,
     /// Proposals are forwarded to the leader twice.
     ForwardedTwice,
-    /// A lease ends before its time.
+    /// A lease expires before its TTL has elapsed.
     EarlyExpiry,
-    /// A leader that starts again goes on as if it had not been away.
+    /// A restarted leader resumes leadership without an election.
     LeaderRestored,
-    /// Proposals are sent again when an earlier leader refuses them late.
+    /// Proposals are resent after a late rejection from a previous leader.
     LateRefusal,
-    /// Compaction takes the version that was current at its revision as well.
+    /// Compaction also removes the version that was current at the compact revision.
     CleansTooMuch,
-    /// A record of the log is believed whatever its checksum says.
+    /// Log records are accepted without verifying their checksums.
     BelievesRecords,
-    /// A parked watch goes on behind the revision that woke it now and then.
+    /// A parked watch occasionally skips the revision that woke it.
     LateWaking,
 }
 

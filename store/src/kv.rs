@@ -18,13 +18,13 @@ pub trait Kv: Send + Sync + 'static {
     async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error>;
     /// Removes keys.
     async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error>;
-    /// Compares, then acts, at one revision. Acknowledged once a quorum has fsynced it.
+    /// Executes a transaction atomically at one revision. Acknowledged once a quorum has fsynced it.
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error>;
     /// Discards history before a revision.
     async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error>;
-    /// Starts a watch. Events arrive in revision order, none lost or repeated; the responses of one
-    /// revision are never split over two messages unless fragments were asked for. A watch whose
-    /// start was compacted ends with a response that says so. Dropping the receiver cancels it.
+    /// Starts a watch. Events arrive in revision order, with none lost or repeated. The events of one revision are never split
+    /// across responses unless fragmentation was requested. A watch whose start revision was compacted ends with a response that
+    /// carries the compact revision. Dropping the receiver cancels the watch.
     async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error>;
     /// Grants a lease.
     async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error>;
@@ -38,21 +38,21 @@ pub trait Kv: Send + Sync + 'static {
     async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error>;
     /// Members of the cluster.
     async fn member_list(&self) -> Result<pb::MemberListResponse, Error>;
-    /// This member's own state.
+    /// The status of this member.
     async fn status(&self) -> Result<pb::StatusResponse, Error>;
-    /// Confirms with a quorum what is committed, waits until this member has applied it, and
-    /// returns the store's revision: a read of local state at it is linearizable.
+    /// Confirms the commit index with a quorum, waits until this member has applied it, and returns the store's revision. A local
+    /// read at that revision is linearizable.
     async fn read_index(&self) -> Result<i64, Error>;
-    /// What this member knows of the leader; changes are seen at once.
+    /// Subscribes to this member's view of the leader. Changes are published immediately.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 }
 
-/// What one member knows of the cluster's leader.
+/// One member's view of the cluster's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// This member.
+    /// This member's ID.
     pub member_id: u64,
-    /// The leader this member follows; `None` while it knows of none.
+    /// The current leader's ID; `None` if no leader is known.
     pub leader_id: Option<u64>,
     /// Raft term.
     pub term: u64,

@@ -10,41 +10,41 @@
 pub struct LogVersion(u32);
 
 impl LogVersion {
-    /// That of builds which name none.
+    /// The version of builds that do not report one.
     pub const FIRST: Self = Self(1);
-    /// A note of what a lease had left counts for the grant that it names, and not for whoever was given the identifier since. Were
-    /// some members to keep a note that the leader has dropped, no renewal would clear it, and they would end the lease early.
+    /// A lease checkpoint applies only to the grant that it names, not to a later lease with the same ID. If some members kept a
+    /// checkpoint that the leader had dropped, no renewal would clear it and they would expire the lease early.
     pub const BOUND_CHECKPOINTS: Self = Self(2);
-    /// The newest that this build knows.
+    /// The newest version that this build supports.
     pub const NEWEST: Self = Self::BOUND_CHECKPOINTS;
 
-    /// From the wire, where the first may be left out.
+    /// Converts from the wire format, in which an omitted value means the first version.
     pub(crate) fn of(number: u32) -> Self {
         Self(number).max(Self::FIRST)
     }
 
-    /// To the wire.
+    /// The version number in the wire format.
     #[must_use]
     pub fn number(self) -> u32 {
         self.0
     }
 }
 
-/// Why a member cannot go on in its cluster.
+/// The member's build is too old for its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooOld {
-    /// The cluster has a version that it does not know.
+    /// The cluster uses an unsupported log version.
     #[error(
         "this member is too old for its cluster, which uses log version {cluster}; this build supports up to {own}: \
          start it with a newer build"
     )]
     Version {
-        /// The cluster's.
+        /// The cluster's log version.
         cluster: u32,
-        /// The newest that the member knows.
+        /// The newest version that the member supports.
         own: u32,
     },
-    /// The entry at this index has an operation that it does not know.
+    /// The entry at this index contains an unsupported operation.
     #[error(
         "this member is too old for entry {0} of its cluster's log, whose operation it does not support: \
          start it with a newer build"
@@ -52,12 +52,12 @@ pub enum TooOld {
     Operation(u64),
 }
 
-/// A cluster's version, and a member that can follow it.
+/// The log versions of a cluster and of a compatible member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// By which entries are applied.
+    /// The version that governs how entries are applied.
     pub cluster: LogVersion,
-    /// The newest that the member knows.
+    /// The newest version that the member supports.
     pub own: LogVersion,
 }
 
@@ -68,13 +68,14 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// If the member knows the cluster's.
+    /// Fails if the member does not support the cluster's version.
     pub fn new(cluster: LogVersion, own: LogVersion) -> Result<Self, TooOld> {
         if cluster > own { Err(TooOld::Version { cluster: cluster.0, own: own.0 }) } else { Ok(Self { cluster, own }) }
     }
 }
 
-/// The version that a cluster may go on to, by what each of its members knows. One that has said nothing may be of any build.
+/// The version that a cluster can upgrade to, given the newest that each member supports. A member that has not reported one is
+/// assumed to support only the first.
 #[must_use]
 pub fn next(cluster: LogVersion, members: &[Option<LogVersion>]) -> Option<LogVersion> {
     members.iter().map(|known| known.unwrap_or(LogVersion::FIRST)).min().filter(|lowest| *lowest > cluster)
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_goes_on_to_the_lowest_version_of_its_members_and_never_back() {
+    fn cluster_upgrades_to_lowest_member_version_and_never_downgrades() {
         let cases = [
             (1, vec![Some(2)], Some(2)),
             (1, vec![Some(2), Some(2), Some(2)], Some(2)),
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_follows_its_own_version_and_earlier_ones() {
+    fn member_supports_its_own_and_earlier_versions() {
         for (cluster, own, follows) in [(0, 0, true), (1, 0, true), (1, 2, true), (2, 2, true), (2, 0, false), (3, 2, false)] {
             assert_eq!(Versions::new(LogVersion::of(cluster), LogVersion::of(own)).is_ok(), follows, "{cluster} with {own}");
         }

@@ -20,15 +20,15 @@ use nix::{
     },
 };
 
-/// Between two looks of a thread at how busy it was.
+/// Minimum interval between samples of a thread's CPU usage.
 const PERIOD: Duration = Duration::from_millis(100);
-/// A thread is busy if it runs for this part of the time: one in so many.
+/// A thread is busy if it runs for at least `1 / BUSY_ONE_IN` of the time.
 const BUSY_ONE_IN: u32 = 12;
-/// How the kernel calls whoever asks.
+/// In `sched_*` calls, PID 0 means the calling thread.
 const THIS_THREAD: pid_t = 0;
 
-/// Lets this thread wait for its turn if it was busy of late, and go first again if not. To be called when it starts, for it inherits
-/// what its parent did, and before it rests. Programs that it starts inherit that too.
+/// Switches this thread to `SCHED_BATCH` if it has been busy recently, and back to `SCHED_OTHER` if not. Call it when the thread
+/// starts, because it inherits its parent's policy, and before it parks. Child processes inherit the policy too.
 pub fn reconsider() {
     thread_local!(static LAST: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) });
     let (now, last) = (Instant::now(), LAST.get());
@@ -39,33 +39,34 @@ pub fn reconsider() {
     let run = Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs());
     LAST.set(Some((now, run)));
     let load = last.map(|(then, before)| Load { run: run.saturating_sub(before), of: now - then });
-    // The first thread never comes here: it has what the process was started with.
+    // The main thread never calls this, so it keeps the policy that the process was started with.
     if let Some(wanted) = change(policy(nix::unistd::getpid().as_raw()), policy(THIS_THREAD), load) {
         set_policy(wanted);
     }
 }
 
-/// For how long a thread ran, of how long.
+/// A thread's CPU time (`run`) during a wall-clock interval (`of`).
 #[derive(Clone, Copy)]
 struct Load {
     run: Duration,
     of: Duration,
 }
 
-/// The policy that a thread should have in the place of its `own`. What an operator has chosen for the `process` or the thread stays.
+/// The policy to switch a thread to, if it differs from `own`. A policy that an operator set for the `process` or the thread is
+/// kept.
 fn change(process: c_int, own: c_int, load: Option<Load>) -> Option<c_int> {
     let wanted = if load.is_some_and(|load| load.run * BUSY_ONE_IN >= load.of) { SCHED_BATCH } else { SCHED_OTHER };
     (process == SCHED_OTHER && matches!(own, SCHED_OTHER | SCHED_BATCH) && own != wanted).then_some(wanted)
 }
 
 fn policy(thread: pid_t) -> c_int {
-    // SAFETY: it takes a number and returns one.
+    // SAFETY: the call takes and returns only integers.
     unsafe { libc::sched_getscheduler(thread) }
 }
 
-/// Where that is not allowed the thread is slower, and no less right.
+/// Sets the calling thread's policy. Failure is ignored, because it affects only performance.
 fn set_policy(policy: c_int) {
-    // SAFETY: the parameters are integers, for which zero is a value, and outlive the call.
+    // SAFETY: `sched_param` contains only integers, so all zeros is a valid value, and it outlives the call.
     unsafe { libc::sched_setscheduler(THIS_THREAD, policy, &std::mem::zeroed()) };
 }
 
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn busy_threads_wait_unless_an_operator_has_chosen() {
+    fn policy_follows_load_unless_set_by_operator() {
         let load = |run| Some(Load { run: Duration::from_millis(run), of: Duration::from_secs(1) });
         for (process, own, load, wanted) in [
             (SCHED_OTHER, SCHED_OTHER, load(500), Some(SCHED_BATCH)),
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_never_rests_comes_to_wait_for_its_turn() {
+    fn busy_thread_switches_to_sched_batch() {
         let started_with = policy(nix::unistd::getpid().as_raw());
         let wanted = if started_with == SCHED_OTHER { SCHED_BATCH } else { started_with };
         let busy = move || {
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_of_a_busy_one_begins_as_any_other() {
+    fn new_thread_resets_inherited_sched_batch() {
         let child = || {
             let inherited = policy(THIS_THREAD);
             reconsider();

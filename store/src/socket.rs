@@ -18,29 +18,29 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixSocket, Un
 
 use crate::address::Address;
 
-/// Bytes that the kernel has room for in a socket's name.
+/// The kernel's limit on the length of a Unix socket path.
 const PATH_BYTES_MAX: usize = 107;
 
-/// Connections that may wait until they are taken, as many as Linux allows by itself. With Rust's 128 some of a few hundred
-/// clients that come at once would wait a second for their next try.
+/// Listen backlog: Linux's default maximum. With Rust's default of 128, a burst of a few hundred clients would leave some waiting
+/// a second for a SYN retransmission.
 pub const BACKLOG: u32 = 4096;
 
-/// Files that a process keeps for itself, whoever calls: as many as etcd does.
+/// File descriptors reserved for internal use, as in etcd.
 const OWN_FILES: u64 = 150;
 
-/// Listens on a port, with room for many that come at once. Whoever names all addresses means those of both versions of IP, as
-/// with Go's programs; [`caller`] says who came.
+/// Listens on a TCP port with a large backlog. A wildcard address is dual-stack, as in Go; use [`caller`] to normalize remote
+/// addresses.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED
         && let Ok(both) = listen_on((Ipv6Addr::UNSPECIFIED, address.port()).into())
     {
         return Ok(both);
     }
-    // Without IPv6 on this machine.
+    // A specific address, or the fallback for a host without IPv6.
     listen_on(address)
 }
 
-/// The address of whoever has called: that of IPv4 where they came by it to a socket for both.
+/// Converts an IPv4-mapped remote address from a dual-stack socket to plain IPv4.
 #[must_use]
 pub fn caller(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
@@ -54,17 +54,17 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv6Addr::UNSPECIFIED {
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
-    // Who starts again finds connections of its former life in TIME_WAIT.
+    // After a restart, the previous process's connections may still be in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// How long the machine at the other end of a watched connection may say nothing, in milliseconds.
+/// `TCP_USER_TIMEOUT` of connections with keepalive, in milliseconds.
 const SILENCE_MAX_MS: u32 = 2000;
 
-/// Lets a connection end soon after the machine at its other end has gone. A process that stands still keeps it, for the
-/// kernel answers in its place.
+/// Enables TCP keepalive, so that the connection closes soon after the remote host fails. A hung remote process is not detected,
+/// because its kernel acknowledges the probes.
 pub(crate) fn watch_over(stream: &TcpStream) {
     let second = std::time::Duration::from_secs(1);
     let set = || {
@@ -73,48 +73,48 @@ pub(crate) fn watch_over(stream: &TcpStream) {
         sockopt::set_tcp_keepintvl(stream, second)?;
         sockopt::set_tcp_user_timeout(stream, SILENCE_MAX_MS)
     };
-    // Without it the connection still works; its end is noticed later.
+    // The connection still works; failures are just detected later.
     if let Err(error) = set() {
         tracing::debug!(%error, "cannot enable keepalive on a connection");
     }
 }
 
-/// Why nothing listens at an address.
+/// An error binding an address.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The port is taken, or the host is not this machine's.
+    /// The port is in use, or the address is not local.
     #[error(transparent)]
     Port(#[from] io::Error),
-    /// The file is something that only its owner may take away.
+    /// The path exists and is not a socket, so it must not be removed automatically.
     #[error("the path exists and is not a socket: move it away, or choose another path")]
     NoSocket,
-    /// A process answers there.
+    /// Another process is listening on the socket.
     #[error("another process is listening on the socket: stop it, or choose another path")]
     Taken,
-    /// The kernel does not take such a long name.
+    /// The path exceeds the kernel's length limit.
     #[error("a socket path can have at most {PATH_BYTES_MAX} bytes: choose a shorter one, or one in the working directory")]
     TooLong,
-    /// The file cannot be made.
+    /// The socket file cannot be created.
     #[error("cannot create the socket file: its directory must exist and be writable by this user")]
     File(#[source] io::Error),
 }
 
-/// What has an address already; it takes connections on the runtime on which [`Bound::listen`] is called.
+/// A bound socket. It accepts connections on the runtime that calls [`Bound::listen`].
 pub enum Bound {
-    /// On a port.
+    /// A TCP socket.
     Port(std::net::TcpListener),
-    /// In a file.
+    /// A Unix socket.
     File(StdUnixListener, SocketFile),
 }
 
 impl Bound {
-    /// Takes an address.
+    /// Binds `address`, removing a stale socket file first.
     pub async fn to(address: &Address) -> Result<Self, BindError> {
         match address {
             Address::Port(address) => Ok(Self::Port(listen_on_one(address).await?.into_std()?)),
             Address::File(path) => {
                 make_room(path).await?;
-                // As with etcd, the process' umask says who may connect.
+                // As in etcd, the process's umask controls access.
                 let listener = listen_in_file(path).map_err(BindError::File)?;
                 let file = SocketFile::new(path).map_err(BindError::File)?;
                 Ok(Self::File(listener, file))
@@ -122,7 +122,7 @@ impl Bound {
         }
     }
 
-    /// Takes connections from now on.
+    /// Registers the socket with the current runtime, ready to accept connections.
     pub fn listen(self) -> io::Result<Listener> {
         match self {
             Self::Port(listener) => TcpListener::from_std(listener).map(Listener::Port),
@@ -131,7 +131,7 @@ impl Bound {
     }
 }
 
-/// On the first of the addresses that a name stands for that can be had.
+/// Resolves `name` and listens on the first address that can be bound.
 async fn listen_on_one(name: &str) -> io::Result<TcpListener> {
     let mut refused = io::Error::new(io::ErrorKind::InvalidInput, "the host has no address");
     for address in tokio::net::lookup_host(name).await? {
@@ -149,7 +149,7 @@ fn listen_in_file(path: &Path) -> io::Result<StdUnixListener> {
     socket.listen(BACKLOG)?.into_std()
 }
 
-/// Takes away the socket of a process that is no more.
+/// Removes a stale socket file left by a dead process.
 async fn make_room(path: &Path) -> Result<(), BindError> {
     if path.as_os_str().len() > PATH_BYTES_MAX {
         return Err(BindError::TooLong);
@@ -157,12 +157,12 @@ async fn make_room(path: &Path) -> Result<(), BindError> {
     match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(BindError::File(error)),
-        // etcd takes away whatever lies there; a mistyped path would cost a file.
+        // etcd removes any file at the path, so a typo could destroy data.
         Ok(found) if !found.file_type().is_socket() => return Err(BindError::NoSocket),
         Ok(_) => {}
     }
     match UnixStream::connect(path).await {
-        // A queue that is full has an owner, if a slow one.
+        // A full backlog (`WouldBlock`) also means that a process is listening.
         Ok(_) => Err(BindError::Taken),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(BindError::Taken),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => remove(path).map_err(BindError::File),
@@ -178,10 +178,10 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A file that a socket of this process listens in; it goes when this is dropped.
+/// Guard that removes this process's Unix socket file when dropped.
 pub struct SocketFile {
     path: PathBuf,
-    /// Device and number, by which it is known from one that another process put there since.
+    /// Device and inode number, to detect that another process has replaced the file.
     identity: (u64, u64),
 }
 
@@ -205,24 +205,24 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
     path.symlink_metadata().map(|found| (found.dev(), found.ino()))
 }
 
-/// What takes connections.
+/// A TCP or Unix socket listener.
 pub enum Listener {
-    /// On a port.
+    /// A TCP listener.
     Port(TcpListener),
-    /// In a file.
+    /// A Unix socket listener.
     File(UnixListener, SocketFile),
 }
 
-/// A connection that came in.
+/// An accepted connection.
 pub enum Accepted {
-    /// On a port.
+    /// A TCP connection.
     Port(TcpStream),
-    /// In a file.
+    /// A Unix socket connection.
     File(UnixStream),
 }
 
 impl Listener {
-    /// The address, with the port that was found if any was wanted.
+    /// The local address, including the assigned port if port 0 was requested.
     pub fn address(&self) -> io::Result<Address> {
         match self {
             Self::Port(listener) => listener.local_addr().map(|address| Address::Port(address.to_string())),
@@ -230,7 +230,7 @@ impl Listener {
         }
     }
 
-    /// The next connection; an error where it would take what this process needs itself.
+    /// Accepts the next connection. Fails if it would use a reserved file descriptor.
     pub async fn accept(&self) -> io::Result<Accepted> {
         match self {
             Self::Port(listener) => with_room(listener.accept().await?.0).map(Accepted::Port),
@@ -239,10 +239,11 @@ impl Listener {
     }
 }
 
-/// Closes a connection that has one of the last files that this process may open: the log needs them.
+/// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit: the log needs the remaining
+/// ones.
 pub fn with_room<S: AsFd>(stream: S) -> io::Result<S> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    // The kernel gives the lowest number that is free.
+    // The kernel allocates the lowest free descriptor.
     let number = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(u64::MAX);
     if number < most.saturating_sub(OWN_FILES).max(most / 2) { Ok(stream) } else { Err(Errno::EMFILE.into()) }
 }
@@ -262,11 +263,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_thousand_clients_come_at_once_and_none_has_to_try_again() {
+    async fn backlog_holds_a_thousand_connections_without_retransmission() {
         let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let mut connected = Vec::new();
-        // Nobody takes them: they wait in the kernel, which tells a client without a place to try again a second later.
+        // Nothing accepts, so connections stay in the backlog. A client that does not fit retries after a second.
         for number in 0..1_000 {
             let connecting = tokio::time::timeout(Duration::from_millis(800), TcpStream::connect(address)).await;
             connected.push(connecting.unwrap_or_else(|_| panic!("client {number} has no place")).unwrap());
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_addresses_are_those_of_both_versions() {
+    async fn wildcard_address_is_dual_stack() {
         let listener = listen("0.0.0.0:0".parse().unwrap()).unwrap();
         let port = listener.local_addr().unwrap().port();
         // A machine may have no IPv6.
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_would_take_one_of_the_last_files_is_sent_away() {
+    async fn connection_using_a_reserved_file_descriptor_is_rejected() {
         let (near, _far) = UnixStream::pair().unwrap();
         let (most, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         let last = i32::try_from(most).unwrap() - 10;
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_lives_as_long_as_its_listener() {
+    async fn socket_file_is_removed_when_listener_is_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("s");
         let listener = Bound::to(&Address::File(path.clone())).await.unwrap().listen().unwrap();
@@ -308,14 +309,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_dead_process_left_goes_and_anything_else_stays() {
+    async fn stale_socket_is_removed_and_other_files_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("s");
-        // The standard library leaves the file behind, as a process does that is killed.
+        // The standard library leaves the file behind, like a killed process.
         drop(StdUnixListener::bind(&path).unwrap());
         assert!(path.exists());
         let listener = Bound::to(&Address::File(path.clone())).await.unwrap();
-        // Somebody took the file away and put another there: it is not this listener's to remove.
+        // The listener must not remove a file that has replaced its own.
         std::fs::remove_file(&path).unwrap();
         let other = StdUnixListener::bind(&path).unwrap();
         drop(listener);

@@ -29,13 +29,13 @@ use single_member::{channel, member, member_with, within};
 #[path = "common/heap.rs"]
 mod heap;
 
-/// One measures the memory of the process, in which the others would work beside it.
+/// Serializes the tests, because they measure process-wide memory use.
 static ALONE: Mutex<()> = Mutex::const_new(());
-/// Requests under way at once.
+/// Number of concurrent requests.
 const AT_ONCE: usize = 256;
-/// What ten thousand leases with a key each may take, with the newest events and entries, and with their client.
+/// Heap limit for 10,000 leases with one key each, including recent events, recent log entries and the client.
 const LEASES_BYTES_MAX: usize = 32 << 20;
-/// What 60 MB of values may take: the newest events and entries, and copies of the one that is under way.
+/// Heap limit for writing 60 MB of values: recent events, recent log entries and copies of the in-flight value.
 const VALUES_BYTES_MAX: usize = 32 << 20;
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
@@ -46,20 +46,20 @@ fn everything() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), keys_only: true, ..Default::default() }
 }
 
-/// Puts of a kilobyte.
+/// Writes `many` values of 1 KiB.
 async fn write(handle: &Running, many: usize) {
     let puts = (0..many).map(|number| handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])));
     stream::iter(puts).buffer_unordered(AT_ONCE).for_each(|answer| async { drop(answer.unwrap()) }).await;
 }
 
-/// Bytes of memory that the process has.
+/// The process's resident set size in bytes.
 fn resident() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
-/// A stream of watches on all keys, of which the client has read that they were created and nothing more.
+/// Opens a stream with `many` watches on all keys, and reads only their creation responses.
 async fn watches(
     channel: &Channel,
     many: usize,
@@ -79,11 +79,11 @@ async fn watches(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
+async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     let _alone = ALONE.lock().await;
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
-    // More than is kept in memory, so that whoever begins in the past is served from the disk.
+    // Exceed the in-memory history, so that watches from old revisions are served from disk.
     write(&handle, 6000).await;
     let last = handle.revision();
     let (_asks, mut reader) = watches(&channel(&handle).await, 1, 0).await;
@@ -92,7 +92,7 @@ async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
     for _ in 0..4 {
         idle.push(watches(&channel(&handle).await, 500, 0).await);
     }
-    // Each over its own connection, which has room for little: the client's part is this process's memory too.
+    // One connection each, with small windows: client buffers also count towards this process's memory.
     for _ in 0..40 {
         let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
         let narrow = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
@@ -108,7 +108,7 @@ async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
         }
     };
     tokio::join!(read, write(&handle, 2000));
-    // Nor do they keep others from what was.
+    // The stalled watchers must not block other watches from reading history either.
     let (_asks, mut late) = watches(&channel(&handle).await, 1, 2).await;
     let mut next = 2;
     while next <= handle.revision() {
@@ -122,20 +122,20 @@ async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_leases_live_and_only_short_ones_end() {
+async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     let _alone = ALONE.lock().await;
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
     let channel = channel(&handle).await;
     let client = LeaseClient::new(channel.clone());
     let before = heap::begin();
-    // Every tenth is short.
+    // Every tenth lease has a short TTL.
     let grant = |id: i64| {
         let (mut client, mut kv) = (client.clone(), KvClient::new(channel.clone()));
         async move {
             let ttl = if id % 10 == 0 { 2 } else { 3600 };
             client.lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
-            // One that was short may be over already.
+            // A short lease may have expired already.
             let bound = kv.put(pb::PutRequest { lease: id, ..put(format!("k{id}"), "") }).await;
             assert!(bound.is_ok() || id % 10 == 0, "{bound:?}");
         }
@@ -156,7 +156,7 @@ async fn ten_thousand_leases_live_and_only_short_ones_end() {
     }
     let left: BTreeSet<i64> = long.into_iter().filter(|id| !revoked.contains(id)).collect();
     let keys: BTreeSet<Bytes> = left.iter().map(|id| format!("k{id}").into()).collect();
-    // The short ones end and take their keys along.
+    // The short leases expire, which deletes their keys.
     within(async {
         while handle.lease_leases().await.unwrap().leases.len() > left.len() {
             tokio::task::yield_now().await;
@@ -215,7 +215,7 @@ async fn three(folder: &tempfile::TempDir) -> Vec<Running> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn values_of_every_size_come_back_and_what_is_larger_is_refused() {
+async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     let _alone = ALONE.lock().await;
     let folder = tempfile::tempdir().unwrap();
     let members = three(&folder).await;
@@ -223,7 +223,7 @@ async fn values_of_every_size_come_back_and_what_is_larger_is_refused() {
     for member in &members {
         clients.push(KvClient::new(channel(member).await));
     }
-    // With its key and the lengths of both, this value makes a request of 1.5 MiB exactly.
+    // With the key and protobuf overhead, a value of this size exceeds the 1.5 MiB request limit by one byte.
     let most = 1536 * 1024 - 8;
     let value = |size: usize| vec![u8::try_from(size % 251).unwrap(); size];
     assert_eq!(put("key", value(most)).encoded_len(), 1536 * 1024 + 1);
@@ -240,12 +240,12 @@ async fn values_of_every_size_come_back_and_what_is_larger_is_refused() {
             let refused = within(client.put(put("large", value(size)))).await.unwrap_err();
             assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
         }
-        // What not even gRPC takes is refused with what clients in Go call it.
+        // A message over the gRPC limit is rejected with the error text that Go clients expect.
         let refused = within(client.put(put("large", value(3_000_000)))).await.unwrap_err();
         let known = "grpc: received message larger than max (3000012 vs. 2097152)";
         assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, known));
     }
-    // Nor does a transaction carry more in parts.
+    // The limit also applies to a transaction's total size.
     let part = |number: usize| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestPut(put(format!("large{number}"), value(400_000)))),
     };
@@ -257,9 +257,9 @@ async fn values_of_every_size_come_back_and_what_is_larger_is_refused() {
     }
 }
 
-/// History goes slowly here: the second half of what is written has no place until some of it has gone.
+/// Physical compaction is throttled here, so the second round of writes only fits after it has freed some space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_writes_waits_for_room_that_is_on_its_way() {
+async fn write_over_quota_waits_for_running_compaction() {
     let _alone = ALONE.lock().await;
     let folder = tempfile::tempdir().unwrap();
     let small = |options: &mut Options| {

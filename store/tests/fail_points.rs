@@ -24,7 +24,7 @@ fn get(serializable: bool) -> pb::RangeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_waits_holds_up_whom_etcd_would() {
+async fn fail_points_block_the_same_requests_as_in_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let ip = own_address();
     let (client, peer) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
@@ -35,7 +35,8 @@ async fn a_member_that_waits_holds_up_whom_etcd_would() {
     tokio::time::timeout(DEADLINE, handle.ready()).await.unwrap().unwrap();
     handle.range(get(false)).await.unwrap();
 
-    // Whoever may read at once after a write that came to nothing writes again, and no order of so many is ever found.
+    // Reads must block too. Otherwise a test client keeps issuing writes with unknown outcomes, too many for a linearizability
+    // checker to order.
     assert!(handle.range(get(false)).now_or_never().is_some(), "a member alone has to ask nobody");
     fail_points::set("raftAfterSave", r#"sleep("1s")"#).unwrap();
     assert!(handle.range(get(false)).now_or_never().is_none(), "its log stands still");

@@ -4,20 +4,19 @@ use std::fmt;
 
 use crate::Histogram;
 
-/// Histograms with names; each is printed as a line of sizes and counts.
+/// Named histograms, each printed as one line of bucket bounds and counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AsciiChart {
     rows: Vec<(String, Histogram)>,
 }
 
 impl AsciiChart {
-    /// Without any.
     #[must_use]
     pub const fn new() -> Self {
         Self { rows: Vec::new() }
     }
 
-    /// With one more.
+    /// Appends a histogram.
     #[must_use]
     pub fn add(mut self, name: impl Into<String>, histogram: Histogram) -> Self {
         self.rows.push((name.into(), histogram));
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_histogram_is_a_line() {
+    fn chart_prints_one_line_per_histogram() {
         let mut histogram = Histogram::<()>::new();
         [0, 3, 3, 9].into_iter().for_each(|number| histogram.record(number));
         let chart = AsciiChart::new().add("sent", histogram).add("idle", Histogram::new());

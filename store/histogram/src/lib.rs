@@ -12,11 +12,10 @@ use std::marker::PhantomData;
 pub use chart::AsciiChart;
 pub use percentiles::PercentileStats;
 
-/// Zero has a place of its own; every other number shares one with those that need as many bits.
+/// Number of buckets: one for zero and one per bit length.
 const PLACES: usize = u64::BITS as usize + 1;
 
-/// How often numbers of each size were seen. The parameter is what the original can keep beside the
-/// counts; here nothing is kept.
+/// Sample counts in power-of-two buckets. `T` is the original crate's user data type and is unused here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     seen: [u64; PLACES],
@@ -30,18 +29,17 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// Nothing was seen yet.
     #[must_use]
     pub const fn new() -> Self {
         Self { seen: [0; PLACES], beside: PhantomData }
     }
 
-    /// Counts a number.
+    /// Records one sample.
     pub fn record(&mut self, number: u64) {
         self.record_n(number, 1);
     }
 
-    /// Counts a number several times.
+    /// Records `times` samples of the same value.
     pub fn record_n(&mut self, number: u64, times: u64) {
         let bits = u64::BITS - number.leading_zeros();
         if let Some(seen) = usize::try_from(bits).ok().and_then(|bits| self.seen.get_mut(bits)) {
@@ -49,13 +47,13 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How often each size was seen, with the least number of that size.
+    /// The lower bound and count of each bucket.
     pub fn sizes(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let least = std::iter::once(0).chain((0..u64::BITS).map(|bit| 1 << bit));
         least.zip(self.seen.iter().copied())
     }
 
-    /// What shares of the numbers are below which size; the least number of a size stands for it.
+    /// Computes the percentiles, each reported as the lower bound of its bucket.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::of(self)

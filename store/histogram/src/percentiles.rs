@@ -4,26 +4,20 @@ use std::fmt;
 
 use crate::Histogram;
 
-/// The sizes below which thousandths of all numbers are, by the names that openraft prints.
+/// Percentile values, under the field names that openraft prints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many numbers were seen.
+    /// Number of recorded samples.
     pub samples: u64,
-    /// One in a thousand.
+    /// The 0.1th percentile.
     pub p0_1: u64,
-    /// One in a hundred.
     pub p1: u64,
-    /// Five in a hundred.
     pub p5: u64,
-    /// A tenth.
     pub p10: u64,
-    /// Half.
     pub p50: u64,
-    /// Nine tenths.
     pub p90: u64,
-    /// All but one in a hundred.
     pub p99: u64,
-    /// All but one in a thousand.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -64,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_told_by_the_least_of_their_size() {
+    fn percentiles_report_bucket_lower_bounds() {
         let mut histogram = Histogram::<()>::new();
         histogram.record_n(1, 900);
         histogram.record_n(100, 99);

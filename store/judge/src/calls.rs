@@ -7,13 +7,13 @@ use rand::rngs::StdRng;
 
 use crate::history::{Answer, Call, Key, Outcome, Step, Value};
 
-/// How many keys there are.
+/// Number of distinct keys.
 const KEYS: Key = 5;
 
-/// What a client saw last of each key: the revision that wrote it; 0 if it was not there.
+/// The last mod revision that a client observed for each key; 0 if the key did not exist.
 pub type Seen = BTreeMap<Key, i64>;
 
-/// A request; what it writes are the values after `next`.
+/// Generates a random request. Each written value is obtained by incrementing `next`.
 pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
     let mut fresh = || {
         *next += 1;
@@ -43,7 +43,7 @@ pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
     }
 }
 
-/// Notes what an answer has shown.
+/// Updates `seen` from a response.
 pub fn remember(seen: &mut Seen, call: &Call, answer: &Answer) {
     let steps = if answer.succeeded { &call.success } else { &call.failure };
     for (step, outcome) in steps.iter().zip(&answer.outcomes) {

@@ -7,79 +7,73 @@ use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
-/// A key; there are few, so that clients meet.
+/// There are few keys, so that clients contend for them.
 pub type Key = u32;
 /// A value; each is written once.
 pub type Value = u64;
 
-/// A key with its value and where it stands in history.
+/// A key's value and revision metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// What was written.
     pub value: Value,
-    /// The revision that made the key.
+    /// The revision that created the key.
     pub created: i64,
     /// The revision that wrote the value.
     pub modified: i64,
-    /// How often the key was written since it was made.
+    /// Number of writes since the key was created.
     pub version: i64,
 }
 
 /// One step of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Writes a key.
     Put(Key, Value),
-    /// Removes a key.
     Delete(Key),
-    /// Reads a key.
     Get(Key),
 }
 
-/// A request: conditions on the revision that last wrote a key (0: it is not there), and what is done
-/// if all hold, or else. A single put, read or removal is one without conditions.
+/// A request in transaction form: comparisons of mod revisions (0 for a missing key), with a success and a failure branch. A
+/// single put, get or delete has no comparisons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Call {
-    /// Whether it goes out as a transaction.
+    /// Whether the request is sent as a `Txn`.
     pub transaction: bool,
-    /// Conditions.
     pub compares: Vec<(Key, i64)>,
-    /// Steps if they hold.
+    /// Executed if all comparisons succeed.
     pub success: Vec<Step>,
-    /// Steps if they do not.
+    /// Executed if any comparison fails.
     pub failure: Vec<Step>,
 }
 
-/// What a step led to.
+/// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was written.
     Put,
-    /// So many keys were removed.
+    /// Number of keys deleted.
     Deleted(i64),
-    /// It was read.
+    /// `None` if the key does not exist.
     Got(Option<Entry>),
 }
 
-/// An answer.
+/// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The store's revision.
     pub revision: i64,
-    /// Whether the conditions held.
+    /// Whether all comparisons succeeded.
     pub succeeded: bool,
     /// One outcome for each step.
     pub outcomes: Vec<Outcome>,
 }
 
-/// A request and what became of it.
+/// A request and its response, if any.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// What it asked.
     pub call: Call,
-    /// When it asked.
+    /// Logical time of the invocation.
     pub begin: u64,
-    /// When it was answered, and what. Without, it may have happened at any time after it began, or not.
+    /// Logical time of completion, and the response. If `None`, the request may have taken effect at any time after `begin`, or
+    /// never.
     pub end: Option<(u64, Answer)>,
 }
 
@@ -97,12 +91,12 @@ struct Inner {
 }
 
 impl History {
-    /// An empty one, which goes into the trace as well.
+    /// Creates an empty history that also logs to `trace`.
     pub fn new(trace: Arc<Trace>) -> Self {
         Self { trace, inner: Mutex::default() }
     }
 
-    /// A client asks; the number under which it is told of the answer.
+    /// Records an invocation. Returns the ID under which to record its outcome.
     pub fn begin(&self, client: &str, call: Call) -> u64 {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
@@ -112,7 +106,7 @@ impl History {
         begin
     }
 
-    /// It was answered.
+    /// Records a response.
     pub fn answered(&self, number: u64, answer: Answer) {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
@@ -123,18 +117,18 @@ impl History {
         }
     }
 
-    /// Whether it had an effect is not known.
+    /// Logs that a request's outcome is indeterminate.
     pub fn unknown(&self, number: u64, error: &dyn std::error::Error) {
         self.trace.note(format_args!("no response to {number}: {error}"));
     }
 
-    /// It certainly had no effect.
+    /// Removes a request that definitely had no effect.
     pub fn refused(&self, number: u64) {
         self.trace.note(format_args!("rejection of {number}"));
         self.inner.lock().operations.remove(&number);
     }
 
-    /// The highest revision that anyone was told of.
+    /// The highest revision returned to any client.
     pub fn last_revision(&self) -> i64 {
         self.inner.lock().last_revision
     }

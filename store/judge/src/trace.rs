@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// The clock of the world outside the members, and the record of everything.
+/// The run's global clock, independent of the members' clocks, and its event log.
 #[derive(Default)]
 pub struct Trace {
     now_ms: AtomicU64,
@@ -15,18 +15,18 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Of the real world, whose time passes by itself.
+    /// Creates a trace that uses real time, measured from `begun`.
     pub fn since(begun: Instant) -> Self {
         Self { begun: Some(begun), ..Self::default() }
     }
 
-    /// Milliseconds since the world began.
+    /// Milliseconds since the start of the run.
     pub fn now_ms(&self) -> u64 {
         let passed = |begun: Instant| u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.begun.map_or_else(|| self.now_ms.load(Ordering::SeqCst), passed)
     }
 
-    /// A millisecond later.
+    /// Advances the simulated clock by one millisecond and returns the new time.
     pub fn tick(&self) -> u64 {
         self.now_ms.fetch_add(1, Ordering::SeqCst) + 1
     }
@@ -34,7 +34,7 @@ impl Trace {
     /// Adds a line.
     pub fn note(&self, line: std::fmt::Arguments<'_>) {
         let now = self.now_ms();
-        // A string takes everything.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(self.text.lock(), "{now:>6} {line}");
     }
 

@@ -12,7 +12,7 @@ pub fn key(key: Key) -> Bytes {
     format!("key/{key}").into()
 }
 
-/// A stored key; none if it is no key of the workload.
+/// Parses a stored key; `None` if it does not belong to the workload.
 pub fn to_key(bytes: &[u8]) -> Option<Key> {
     std::str::from_utf8(bytes.strip_prefix(b"key/")?).ok()?.parse().ok()
 }
@@ -22,13 +22,13 @@ pub fn value(value: Value) -> Bytes {
     value.to_string().into()
 }
 
-/// A stored version.
+/// Converts a stored key-value pair; `None` if the value is not a number.
 pub fn to_entry(kv: &KeyValue) -> Option<Entry> {
     let value = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
     Some(Entry { value, created: kv.create_revision, modified: kv.mod_revision, version: kv.version })
 }
 
-/// What goes out for a call.
+/// Converts a call to an etcd request.
 pub fn question(call: &Call) -> Request {
     match call.success.first() {
         Some(step) if !call.transaction => request(step),
@@ -36,7 +36,7 @@ pub fn question(call: &Call) -> Request {
     }
 }
 
-/// What a response says.
+/// Converts an etcd response to its form in the history.
 pub fn answer(response: Response) -> Answer {
     let revision = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
     let revision = match response {
@@ -84,7 +84,7 @@ fn outcome(response: Response) -> Option<Outcome> {
     }
 }
 
-/// What a watcher is told by a response with events, a note of progress, or the end of a watch that was compacted.
+/// Converts a watch response: events, a progress notification, or a cancellation due to compaction.
 pub fn message(response: &pb::WatchResponse, at_ms: u64) -> Message {
     let event = |event: &kontiki_proto::mvccpb::Event| {
         let kv = event.kv.as_ref()?;
@@ -95,7 +95,7 @@ pub fn message(response: &pb::WatchResponse, at_ms: u64) -> Message {
     let events = response.events.iter().filter_map(event).collect();
     let revision = match response.compact_revision {
         0 => response.header.as_ref().map_or(0, |header| header.revision),
-        // What comes after it can be asked for again.
+        // The watch can resume from the compact revision itself.
         compacted => compacted - 1,
     };
     Message { at_ms, revision, events, compacted: response.compact_revision > 0 }

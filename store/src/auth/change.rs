@@ -9,7 +9,7 @@ use super::{Auth, Caller, ROOT, User};
 use crate::error::Error;
 
 impl Auth {
-    /// Makes a change on behalf of a caller. A change that is refused changes nothing.
+    /// Applies a change on behalf of a caller. A rejected change leaves the state unmodified.
     pub fn change(&mut self, caller: &Caller, change: &Change) -> Result<(), Error> {
         if !matches!(change, Change::Token(_)) {
             self.admin(caller)?;
@@ -26,7 +26,7 @@ impl Auth {
             Change::RoleDelete(request) => self.role_delete(&request.role).map(|()| true),
             Change::RoleGrant(request) => self.grant(request).map(|()| true),
             Change::RoleRevoke(request) => self.revoke(request).map(|()| true),
-            // Tokens are no part of the permissions.
+            // Issuing a token does not advance the auth revision.
             Change::Token(_) => Ok(false),
         }?;
         self.revision += u64::from(counted);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_obey_etcds_rules() {
+    fn user_and_role_changes_are_validated_as_in_etcd() {
         let mut auth = Auth::default();
         let enable = Change::Enable(pb::AuthEnableRequest {});
         check(&mut auth, &enable, Err(Error::RootUserNotExist));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_are_replaced_and_taken_back() {
+    fn permissions_can_be_replaced_and_revoked() {
         let mut auth = Auth::default();
         check(&mut auth, &role_add("r"), Ok(()));
         let grant = |key: &'static str, end: &'static str, kind| {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn only_root_changes_anything_once_it_is_enabled() {
+    fn changes_require_root_once_auth_is_enabled() {
         let mut auth = Auth::default();
         for change in [user_add(ROOT), grant_role(ROOT, ROOT), user_add("u"), Change::Enable(Default::default())] {
             check(&mut auth, &change, Ok(()));

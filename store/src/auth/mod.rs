@@ -17,33 +17,33 @@ use prost::Message;
 
 use crate::error::Error;
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::permissions as permit;
 
-/// The user, and the role, that may do everything.
+/// Name of the superuser and of the role with all permissions.
 pub const ROOT: &str = "root";
 
-/// Who asks for something.
+/// The identity behind a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Caller {
-    /// This process itself: nobody is asked for permission.
+    /// An in-process caller, exempt from authorization.
     #[default]
     Trusted,
-    /// A client that did not say who it is.
+    /// A client without credentials.
     Anonymous,
-    /// A user, known by a token that was made at a revision of the permissions.
+    /// An authenticated user.
     User {
-        /// The name.
+        /// The user name.
         name: Arc<str>,
-        /// The revision; `None` where a certificate names the user.
+        /// The auth revision at which the user's JWT was issued; `None` for a client certificate or a simple token.
         revision: Option<u64>,
     },
 }
 
 impl Caller {
-    /// The same without the revision of its token. That counts for keys alone: whoever changes users or leases would be refused
-    /// after each change otherwise.
+    /// The caller without its token's auth revision. The revision is checked only for key access; otherwise user and lease
+    /// management would be rejected after every auth change.
     #[must_use]
     pub fn by_name(&self) -> Self {
         match self {
@@ -53,27 +53,27 @@ impl Caller {
     }
 }
 
-/// A user.
+/// A user's credentials and roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// bcrypt's hash; empty for a user who is known by a certificate alone.
+    /// The bcrypt hash; empty for a user who authenticates only by certificate.
     pub password: String,
-    /// No password is accepted.
+    /// Whether password authentication is disabled for the user.
     pub no_password: bool,
-    /// Roles by name.
+    /// Names of the granted roles.
     pub roles: BTreeSet<String>,
 }
 
-/// Everything, as it is after an entry of the log.
+/// The complete auth state after applying a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
-    /// Whether anybody is asked for permission.
+    /// Whether authentication and authorization are enforced.
     pub enabled: bool,
-    /// Counts changes.
+    /// The auth revision, incremented when users, roles or permissions change.
     pub revision: u64,
-    /// By name.
+    /// Users by name.
     pub users: BTreeMap<String, User>,
-    /// By name; permissions in the order of their keys.
+    /// Permissions by role name, sorted by key.
     pub roles: BTreeMap<String, Vec<authpb::Permission>>,
 }
 
@@ -84,18 +84,18 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// For the disk.
+    /// Serializes the state for storage.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.to_message().encode_to_vec()
     }
 
-    /// From the disk.
+    /// Deserializes the output of `encode`.
     pub fn decode(stored: &[u8]) -> Result<Self, prost::DecodeError> {
         wire_pb::Auth::decode(stored).map(Self::of_message)
     }
 
-    /// As etcd describes users and roles.
+    /// Converts the state to protobuf, using etcd's user and role messages.
     #[must_use]
     pub fn to_message(&self) -> wire_pb::Auth {
         let user = |(name, user): (&String, &User)| authpb::User {
@@ -116,7 +116,7 @@ impl Auth {
         }
     }
 
-    /// From etcd's descriptions.
+    /// The inverse of `to_message`.
     #[must_use]
     pub fn of_message(stored: wire_pb::Auth) -> Self {
         let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
@@ -133,7 +133,7 @@ impl Auth {
         }
     }
 
-    /// Whether a caller may do what only administrators may.
+    /// Checks that the caller may perform administrative operations.
     pub fn admin(&self, caller: &Caller) -> Result<(), Error> {
         match self.user(caller) {
             Ok(None) => Ok(()),
@@ -145,12 +145,12 @@ impl Auth {
         }
     }
 
-    /// Whether a caller says who it is, where anybody is asked.
+    /// Rejects anonymous callers if auth is enabled.
     pub fn is_known(&self, caller: &Caller) -> Result<(), Error> {
         if self.enabled && *caller == Caller::Anonymous { Err(Error::UserEmpty) } else { Ok(()) }
     }
 
-    /// The user behind a caller; `None` where nobody is asked.
+    /// Looks up the caller's user; `None` if auth is disabled or the caller is trusted.
     pub fn user(&self, caller: &Caller) -> Result<Option<&User>, Error> {
         if !self.enabled {
             return Ok(None);
@@ -167,7 +167,7 @@ impl Auth {
         }
     }
 
-    /// The hash to which a password must be held.
+    /// The hash to verify a user's password against.
     pub fn password_of(&self, name: &str) -> Result<&str, Error> {
         if !self.enabled {
             return Err(Error::AuthNotEnabled);

@@ -8,7 +8,7 @@ use kontiki_proto::etcdserverpb::{self as pb, request_op::Request};
 use super::{Auth, Caller, ROOT, User};
 use crate::error::Error;
 
-/// Keys from one on to before another, or without end.
+/// A half-open key range, optionally without an upper bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interval {
     begin: Bytes,
@@ -16,11 +16,11 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// Reads etcd's convention.
+    /// Follows etcd's convention: an empty `range_end` means a single key, and `\0` means no upper bound.
     #[must_use]
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
-            // One key ends where the next possible one begins.
+            // The range of a single key ends at its immediate successor.
             [] => Some([key.as_ref(), b"\0"].concat().into()),
             [0] => None,
             _ => Some(range_end.clone()),
@@ -28,7 +28,7 @@ impl Interval {
         Self { begin: key.clone(), end }
     }
 
-    /// Whether a permission may be given for it.
+    /// Whether the range is valid in a permission: neither the key nor the range is empty.
     #[must_use]
     pub fn is_sound(key: &Bytes, range_end: &Bytes) -> bool {
         let interval = Self::new(key, range_end);
@@ -53,7 +53,6 @@ fn covered(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
     false
 }
 
-/// What is wanted of keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
@@ -86,19 +85,19 @@ impl Auth {
         self.keys(self.user(caller)?, Access::Write, key, &Bytes::new())
     }
 
-    /// Whether a caller may put.
+    /// Authorizes a put. `prev_kv` also requires read access.
     pub fn put(&self, caller: &Caller, request: &pb::PutRequest) -> Result<(), Error> {
         self.write(caller, &request.key)?;
         if request.prev_kv { self.read(caller, &request.key, &Bytes::new()) } else { Ok(()) }
     }
 
-    /// Whether a caller may remove.
+    /// Authorizes a delete. `prev_kv` also requires read access.
     pub fn delete(&self, caller: &Caller, request: &pb::DeleteRangeRequest) -> Result<(), Error> {
         self.keys(self.user(caller)?, Access::Write, &request.key, &request.range_end)?;
         if request.prev_kv { self.read(caller, &request.key, &request.range_end) } else { Ok(()) }
     }
 
-    /// Whether a caller may do everything that a transaction might.
+    /// Authorizes a transaction's comparisons and both of its branches.
     pub fn txn(&self, caller: &Caller, request: &pb::TxnRequest) -> Result<(), Error> {
         if self.user(caller)?.is_none() {
             return Ok(());
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn who_somebody_is_and_what_keys_are_theirs_are_two_questions() {
+    fn identity_checks_are_independent_of_key_permission_checks() {
         let auth = auth(&[]);
         let read = |caller: &Caller| auth.read(caller, &"k".into(), &"".into());
         let old = Caller::User { name: ROOT.into(), revision: Some(0) };
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_need_what_either_branch_does() {
+    fn transaction_requires_permissions_for_both_branches() {
         let auth = auth(&[(Type::Read, "a", ""), (Type::Write, "b", "")]);
         let operation = |request| pb::RequestOp { request: Some(request) };
         let put = |key: &'static str, prev_kv| {

@@ -18,18 +18,18 @@ use serde::{Deserialize, Serialize};
 use super::Caller;
 use crate::error::Error;
 
-/// How long a simple token lives unused: etcd's default.
+/// Idle lifetime of a simple token; etcd's default.
 const SIMPLE_TTL: Duration = Duration::from_secs(300);
-/// Letters of a simple token.
+/// Number of random characters in a simple token.
 const LETTERS: usize = 16;
-/// Simple tokens that are remembered; the one unused for longest goes first.
+/// Maximum number of stored simple tokens. The least recently used is evicted first.
 const TOKENS_MAX: usize = 10_000;
 
-/// How tokens are made and read.
+/// The provider that issues and verifies tokens.
 pub enum Tokens {
-    /// Remembered by each member, for as long as they are used.
+    /// Random tokens that each member stores until they expire from inactivity.
     Simple(Simple),
-    /// Signed.
+    /// Signed, stateless tokens.
     Jwt(Box<Jwt>),
 }
 
@@ -39,18 +39,18 @@ impl Default for Tokens {
     }
 }
 
-/// Why tokens cannot be made as asked for.
+/// An invalid token configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// An unknown kind or option.
+    /// An unknown token type, or an invalid or missing option.
     #[error("invalid --auth-token: {0}")]
     Option(String),
     /// A key is unusable.
     #[error("cannot use the key {path}: {reason}")]
     Key {
-        /// The file.
+        /// Path of the key file.
         path: String,
-        /// The reason.
+        /// Why the key is unusable.
         reason: String,
     },
 }
@@ -66,7 +66,7 @@ impl Tokens {
         }
     }
 
-    /// Makes a token; a simple one counts once all members heard of it.
+    /// Issues a token. A simple token is valid only after it has been replicated to the members.
     pub fn make(&self, user: &str, revision: u64, index: u64, now_unix: u64) -> Result<String, Error> {
         match self {
             Self::Simple(_) => {
@@ -77,27 +77,27 @@ impl Tokens {
         }
     }
 
-    /// Whether the members have to hear of a token.
+    /// Whether tokens must be replicated to the members.
     #[must_use]
     pub fn are_remembered(&self) -> bool {
         matches!(self, Self::Simple(_))
     }
 
-    /// Remembers a token.
+    /// Stores a simple token. Does nothing for JWTs.
     pub fn remember(&self, user: &str, token: &str, now: Instant) {
         if let Self::Simple(simple) = self {
             simple.remember(user, token, now);
         }
     }
 
-    /// Forgets the tokens of a user, or of all.
+    /// Invalidates the simple tokens of `user`, or of all users if `None`.
     pub fn forget(&self, user: Option<&str>) {
         if let Self::Simple(simple) = self {
             simple.known.lock().retain(|_, (name, _)| user.is_some_and(|user| name.as_ref() != user));
         }
     }
 
-    /// The user behind a token. A simple one goes with the permissions of the moment.
+    /// Verifies a token and returns its user. A simple token carries no auth revision, so the current permissions apply.
     pub fn read(&self, token: &str, now: Instant) -> Result<Caller, Error> {
         match self {
             Self::Simple(simple) => simple.read(token, now),
@@ -105,8 +105,8 @@ impl Tokens {
         }
     }
 
-    /// Whether a token may have been made by a member that knew more than one which has applied so much, and which knows the
-    /// permissions of such a revision but of no users.
+    /// Whether a token may have been issued by a member that is ahead of this one. `applied` is this member's applied index, and
+    /// `revision` is its auth revision, at which auth is disabled.
     #[must_use]
     pub fn is_ahead(&self, token: &str, applied: u64, revision: u64) -> bool {
         match self {
@@ -114,13 +114,13 @@ impl Tokens {
                 let index = token.rsplit_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
                 index.is_some_and(|index| index > applied)
             }
-            // That users are no longer asked for is a revision of its own; that they are is none.
+            // Disabling auth advances the revision but enabling it does not, so an equal revision may also be ahead.
             Self::Jwt(jwt) => matches!(jwt.read(token), Ok(Caller::User { revision: Some(made), .. }) if made >= revision),
         }
     }
 }
 
-/// Tokens that are remembered, with the time until which they live.
+/// Stored simple tokens, with their users and expiry times.
 pub struct Simple {
     ttl: Duration,
     known: Mutex<HashMap<String, (Arc<str>, Instant)>>,
@@ -155,7 +155,7 @@ impl Simple {
     }
 }
 
-/// Signs and verifies.
+/// Signs and verifies JWTs.
 pub struct Jwt {
     algorithm: Algorithm,
     sign: Option<EncodingKey>,
@@ -187,7 +187,7 @@ impl Jwt {
         let private = values.get("priv-key").copied().filter(|path| !path.is_empty());
         let public = values.get("pub-key").copied().filter(|path| !path.is_empty());
         if is_symmetric(algorithm) {
-            // Whoever knows the secret is any user: neither a public key nor nothing is one.
+            // The secret allows impersonating any user, so it must not be a public key or empty.
             let path = private.ok_or_else(|| missing("priv-key"))?;
             let secret = read(path)?;
             if secret.is_empty() {
@@ -250,7 +250,7 @@ fn verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenE
     key.map_err(|error| TokenError::Key { path: path.to_owned(), reason: error.to_string() })
 }
 
-/// What verifies the signatures of a private key.
+/// Derives the verification key from a private key.
 fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
     let unusable = |reason: String| TokenError::Key { path: path.to_owned(), reason };
     let private = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unusable(error.to_string()))?;
@@ -273,7 +273,7 @@ fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenErr
     key.map_err(|error| unusable(error.to_string()))
 }
 
-/// With keys that are no pair a member would refuse every token that it makes.
+/// Checks that the keys form a pair. Otherwise a member would reject every token that it issues.
 fn try_out(algorithm: Algorithm, sign: &EncodingKey, verify: &DecodingKey) -> Result<(), String> {
     let signed = jsonwebtoken::crypto::sign(b"", sign, algorithm).map_err(|error| error.to_string())?;
     let is_pair = jsonwebtoken::crypto::verify(&signed, b"", verify, algorithm).map_err(|error| error.to_string())?;
@@ -288,7 +288,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(300);
 
     #[test]
-    fn a_simple_token_lives_while_it_is_used() {
+    fn simple_token_ttl_is_refreshed_on_use() {
         let tokens = Tokens::new("simple", TTL).unwrap();
         let now = Instant::now();
         let token = tokens.make("u", 1, 7, 0).unwrap();
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_token_says_who_and_when() {
+    fn jwt_carries_user_revision_and_expiry() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         std::fs::write(&path, "a secret").unwrap();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_key_is_enough_and_a_public_one_must_be_its_own() {
+    fn public_key_is_optional_but_must_match_private_key() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, pem: String| {
             let path = folder.path().join(name);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_everybody_knows_is_no_secret_to_sign_with() {
+    fn hmac_rejects_empty_secret_and_public_key() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         for (option, content) in [("priv-key", ""), ("pub-key", "a public key")] {

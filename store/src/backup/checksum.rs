@@ -1,9 +1,9 @@
 //! CRC-32C, which etcd's tools use to identify a snapshot. (`crc32fast` implements only the CRC-32 of zip and Ethernet.)
 
-/// The polynomial of RFC 3720 with its bits turned round.
+/// The polynomial of RFC 3720, bit-reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// What each byte does to the sum.
+/// Lookup table for processing one byte at a time.
 const TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
@@ -20,8 +20,8 @@ const TABLE: [u32; 256] = {
     table
 };
 
-/// The product of two polynomials, in what remains of it beside CRC-32C's. Their bits are turned round: the highest is `x` to the
-/// power of zero.
+/// Multiplies two polynomials modulo the CRC-32C polynomial. Values are bit-reversed: the highest bit is the coefficient of
+/// `x^0`.
 const fn product(left: u32, right: u32) -> u32 {
     let (mut sum, mut shifted, mut bit) = (0, right, 1 << 31);
     while bit != 0 {
@@ -34,7 +34,7 @@ const fn product(left: u32, right: u32) -> u32 {
     sum
 }
 
-/// What 1, 2, 4 and so on zero bytes do to the sum of what stands before them.
+/// Multipliers that advance a checksum over 1, 2, 4, ... zero bytes.
 const ZEROS: [u32; 32] = {
     let mut zeros = [1 << (31 - 8); 32];
     let mut power = 1;
@@ -45,7 +45,7 @@ const ZEROS: [u32; 32] = {
     zeros
 };
 
-/// A sum in the making.
+/// An incremental CRC-32C computation.
 pub struct Crc32c(u32);
 
 impl Default for Crc32c {
@@ -55,7 +55,7 @@ impl Default for Crc32c {
 }
 
 impl Crc32c {
-    /// The sum of bytes.
+    /// Computes the checksum of `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> u32 {
         let mut sum = Self::default();
@@ -63,25 +63,25 @@ impl Crc32c {
         sum.finish()
     }
 
-    /// Goes on behind bytes that have a sum.
+    /// Resumes from the checksum of the preceding data.
     #[must_use]
     pub fn after(sum: u32) -> Self {
         Self(!sum)
     }
 
-    /// Adds bytes.
+    /// Updates the checksum with `bytes`.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0 = bytes.iter().fold(self.0, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum as u8 ^ byte)]);
     }
 
-    /// Adds bytes of which only the sum is known, and how many they are.
+    /// Appends data given only its checksum and length, like zlib's `crc32_combine`.
     pub fn add_summed(&mut self, sum: u32, length: u32) {
         let powers = ZEROS.iter().enumerate().filter(|(power, _)| (length >> power) & 1 == 1);
         let before = powers.fold(self.finish(), |sum, (_, zeros)| product(*zeros, sum));
         *self = Self::after(before ^ sum);
     }
 
-    /// The sum.
+    /// Returns the checksum of the data so far.
     #[must_use]
     pub fn finish(&self) -> u32 {
         !self.0
@@ -95,7 +95,7 @@ mod tests {
 
     /// The check value of the catalogue of CRCs, and RFC 3720's example of 32 zeros.
     #[test]
-    fn it_is_castagnolis() {
+    fn checksum_matches_crc32c_test_vectors() {
         let of = |parts: &[&[u8]]| {
             let mut sum = Crc32c::default();
             parts.iter().for_each(|part| sum.add(part));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_joined_as_if_they_were_bytes() {
+    fn combined_checksums_equal_checksum_of_concatenation() {
         let bytes: Vec<u8> = (0..1000_u32).map(|number| (number * 7) as u8).collect();
         for middle in [0, 1, 8, 257, 999, 1000] {
             let (before, after) = bytes.split_at(middle);

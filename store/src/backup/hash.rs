@@ -22,28 +22,29 @@ use crate::state::database::{CLEANED, Database, KEYS, StateError};
 use crate::state::store::State;
 use crate::state::{keys, operations};
 
-/// How often it begins anew where a compaction takes what it is about to read.
+/// Maximum number of attempts if a compaction occurs during hashing.
 const TRIES_MAX: u32 = 10;
-/// Hashes that are remembered, as many as with etcd.
+/// Number of cached hashes, as in etcd.
 const REMEMBERED_MAX: usize = 10;
 
-/// The hash of history.
+/// A hash of the key history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hashed {
-    /// The checksum.
+    /// The CRC-32C checksum.
     pub hash: u32,
-    /// Up to which revision.
+    /// The last revision included.
     pub revision: i64,
-    /// The compacted one; zero if there is none.
+    /// The compact revision; zero if there is none.
     pub compacted: i64,
 }
 
-/// What was told lately, and what a compaction was about to take: the hash at its revision is still the same.
+/// Caches recently returned hashes and those taken just before a compaction, so that compacting does not change the hash at the
+/// compact revision.
 #[derive(Default)]
 pub struct Hashes(Mutex<VecDeque<Hashed>>);
 
 impl Hashes {
-    /// The hash of history up to a revision, zero being the last. Blocks.
+    /// Hashes the history up to `revision`; zero means the latest. Blocks.
     pub fn of(&self, state: &State, revision: i64) -> Result<Hashed, Error> {
         let known = self.0.lock().iter().find(|known| known.revision == revision).copied();
         if let Some(known) = known.filter(|_| revision == state.compacted()) {
@@ -56,8 +57,8 @@ impl Hashes {
         Ok(hashed)
     }
 
-    /// Remembers the hash up to a revision before its history is removed, so that members agree on it whoever was asked before.
-    /// Nobody else may remove anything meanwhile. Blocks.
+    /// Caches the hash at `compacted` before its history is removed, so that members agree on it regardless of earlier requests.
+    /// History must not be removed concurrently. Blocks.
     pub fn keep(&self, state: &State, database: &Database, compacted: i64) {
         let hashed = || {
             let cleaned = database.number(CLEANED)?;
@@ -83,7 +84,7 @@ impl Hashes {
 
 fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
     for _ in 0..TRIES_MAX {
-        // In this order: a database that is newer than what is known of it has all that is looked for.
+        // Read the revisions before getting the database, so that the database is at least as new as they are.
         let (compacted, current) = (state.compacted(), state.current_revision());
         let revision = operations::readable(revision, current, compacted)?;
         let hash = hash(state, &state.database(), revision, compacted).map_err(|error| match error {
@@ -98,7 +99,7 @@ fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
 }
 
 fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Result<u32, BackupError> {
-    // It goes after the file is closed: some file systems keep a folder for as long as a file is open that was in it.
+    // Dropped after the file is closed: some file systems cannot remove a directory while one of its files is open.
     let folder = state.outgoing();
     std::fs::create_dir(folder.path())?;
     let file = File::options().read(true).write(true).create_new(true).open(folder.path().join("sorted"))?;
@@ -121,23 +122,23 @@ fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Re
     Ok(hash.finish())
 }
 
-/// Whether a change counts. Of those up to the compacted revision etcd's file has the last one of each key.
+/// Whether a change is included in the hash. Up to the compact revision, etcd's file keeps only each key's last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Counts {
-    /// It is newer, or its key is still as it made it.
+    /// The change is after the compact revision, or is its key's current version.
     Always,
-    /// Its key has changed since. etcd leaves it out, but not where all keys are gone.
+    /// The key has changed since. etcd omits such a change unless all keys have been deleted.
     WhereNothingIsLeft,
-    /// It is the compacted revision's removal of a key, which older versions of etcd do not have.
+    /// A tombstone at the compact revision, which older etcd versions do not keep.
     Never,
 }
 
-/// A change as it is sorted.
+/// The sorter payload of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Summed {
     counts: Counts,
     is_removal: bool,
-    /// Checksum of what etcd's file has of it, and how many bytes that are.
+    /// Checksum of the change's `length`-byte value in etcd's file.
     sum: u32,
     length: u32,
 }
@@ -161,7 +162,7 @@ impl Summed {
     }
 }
 
-/// The changes that etcd's file would have, and whether any key is there at the revision.
+/// Returns the changes that etcd's file would contain, and whether any key exists at `revision`.
 fn sort(database: &Database, file: File, revision: i64, compacted: i64) -> Result<(Sorted, bool), BackupError> {
     let mut sorter = Sorter::new(file);
     let mut options = ReadOptions::default();
@@ -225,9 +226,9 @@ mod tests {
         pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
     }
 
-    /// Members remove what was compacted when they like.
+    /// Members physically remove compacted history at different times.
     #[test]
-    fn the_hash_is_the_same_before_and_after_a_member_has_cleaned_up() {
+    fn hash_is_unchanged_by_physical_compaction() {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         let changes = [
@@ -246,9 +247,9 @@ mod tests {
         }
     }
 
-    /// But where history was removed in part nobody can tell it.
+    /// The exception is history that was partially removed, whose hash cannot be recomputed.
     #[test]
-    fn the_hash_at_a_compaction_is_known_without_having_been_asked_for() {
+    fn hash_at_compact_revision_is_cached_without_prior_request() {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         real.apply(&[vec![put("a")], vec![put("a")], vec![delete("a")], vec![put("b"), put("a")], vec![put("b")]].map(change));

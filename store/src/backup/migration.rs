@@ -10,15 +10,16 @@ use crate::raft::types::Entry;
 use crate::service::Options;
 use crate::service::identity::Begin;
 
-/// Where etcd keeps its files.
+/// The subdirectory of the data directory that holds etcd's files.
 pub(super) const LEFT: &str = "member";
 
-/// Makes a member's data from what an etcd left in its data directory; whether there was anything. Blocks.
+/// Creates a member's state from etcd's files in the data directory. Returns whether there were any. Blocks.
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     let left = options.data_dir.join(LEFT);
     let path = left.join("snap/db");
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
-    // What may not be looked at is not nothing, nor is a log alone: the member would begin empty, and stay so.
+    // An inaccessible database, or a WAL without one, must not be treated as no data: the member would start empty and never
+    // migrate.
     if !path.try_exists()? {
         return if wal::is_of_etcd(&log)? { Err(BackupError::NoDatabase(log)) } else { Ok(false) };
     }
@@ -38,7 +39,7 @@ pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     Ok(true)
 }
 
-/// Whose data it is, and what its database lacks.
+/// Returns the member's identity and the WAL entries that are missing from the database.
 fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Entry>), BackupError> {
     if described.is_corrupt {
         return Err(BackupError::Corrupt);
@@ -47,7 +48,7 @@ fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Ent
         return Err(BackupError::Foreign("its database and its WAL belong to different members"));
     }
     let behind = |last| BackupError::Behind { applied: described.index, last };
-    // A snapshot that came from another member and has not taken the database's place, or a log that lacks entries.
+    // Reject a received snapshot that has not replaced the database yet, and a WAL with missing entries.
     if log.snapshot > described.index {
         return Err(behind(log.snapshot));
     }
@@ -82,12 +83,12 @@ mod tests {
     use crate::state::rocks::Budget;
     use crate::state::store::Identity;
 
-    /// Fields of requests.
+    /// Field numbers in `InternalRaftRequest`.
     const USER_ADDED: usize = 1100;
     const LEASE_ENDED: usize = 9;
 
     #[test]
-    fn only_what_is_whole_is_taken_over() {
+    fn incomplete_or_inconsistent_etcd_data_is_rejected() {
         let log = |snapshot, next| {
             let entries = vec![wal::Entry { index: next, ..wal::Entry::default() }];
             wal::Log { member_id: 1, cluster_id: 2, snapshot, committed: 0, entries }
@@ -105,8 +106,8 @@ mod tests {
         assert!(matches!(begin(&described(false, 3), &log(8, 9)), Err(BackupError::Foreign(_))));
     }
 
-    /// What etcd leaves, with one key, of a member whose database has all up to entry 8. Its log has two more: one that changes the
-    /// key, and one that changes something else.
+    /// Writes an etcd data directory with one key, applied up to entry 8. The WAL has two more entries: a put to that key, and a
+    /// request of type `field`.
     fn left(folder: &Path, field: usize) {
         for name in ["snap", "wal"] {
             std::fs::create_dir_all(folder.join(LEFT).join(name)).unwrap();
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_on_with_keys_and_identity() {
+    fn migration_preserves_keys_and_member_identity() {
         let folder = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_lacks_entries_in_its_middle_or_at_its_end_is_refused() {
+    fn wal_with_gap_or_missing_tail_is_rejected() {
         let described = SnapshotMetadata { index: 8, members: [(1, Default::default())].into(), ..SnapshotMetadata::default() };
         let log = |indexes: &[u64], committed| {
             let entries = indexes.iter().map(|index| wal::Entry { index: *index, ..wal::Entry::default() }).collect();
@@ -165,9 +166,9 @@ mod tests {
     }
 
     #[test]
-    fn data_that_cannot_be_looked_at_is_not_taken_for_none() {
+    fn inaccessible_etcd_data_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
-        // A link to itself stops root too.
+        // A symlink loop fails even for root.
         std::os::unix::fs::symlink(LEFT, folder.path().join(LEFT)).unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);
@@ -175,18 +176,18 @@ mod tests {
     }
 
     #[test]
-    fn no_member_starts_with_a_state_whose_filling_broke_off() {
+    fn interrupted_import_leaves_no_usable_state() {
         let folder = tempfile::tempdir().unwrap();
         left(folder.path(), LEASE_ENDED);
         let (file, state) = (File::open(folder.path().join(LEFT).join("snap/db")).unwrap(), folder.path().join("state"));
         std::fs::create_dir(&state).unwrap();
-        // Nobody tidies up, as after a crash.
+        // Skips the cleanup in `fill`, as a crash would.
         assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));
         assert!(directories::current(&state).unwrap_err().is_damage());
     }
 
     #[test]
-    fn a_log_without_its_database_is_not_taken_for_no_data() {
+    fn wal_without_database_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let mut options = Options::new("a", folder.path().to_owned(), nowhere, nowhere);

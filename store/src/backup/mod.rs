@@ -45,23 +45,23 @@ pub use self::status::Contents;
 pub(crate) use self::wal_mirror::WalMirror;
 pub(crate) use self::write::write;
 
-/// Files are whole sectors, so that etcd's tools know by the length whether a checksum follows.
+/// The database size is a multiple of this, so etcd's tools detect a trailing checksum from the file length.
 const SECTOR: u64 = 512;
-/// Bytes of the checksum.
+/// Length of the SHA-256 checksum in bytes.
 const CHECKSUM: u64 = 32;
-/// Memory for the database that a snapshot comes from or becomes.
+/// RocksDB memory budget for exporting or importing a snapshot.
 const ROCKSDB_BYTES: usize = 16 << 20;
 
-/// Why a snapshot cannot be made or used.
+/// Why a snapshot cannot be created or used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// A file cannot be read or written.
     #[error("cannot read or write the snapshot")]
     Io(#[from] io::Error),
-    /// The file's pages make no sense.
+    /// The bbolt database cannot be parsed.
     #[error("the snapshot cannot be read")]
     Pages(#[from] bolt::Error),
-    /// The file is something else.
+    /// The contents are not valid etcd data.
     #[error("not an etcd snapshot: {0}")]
     Foreign(&'static str),
     /// The file has no checksum.
@@ -72,55 +72,55 @@ pub enum BackupError {
     /// The checksum at the end does not match.
     #[error("expected sha256 {expected}, got {found}: the snapshot is damaged")]
     Checksum {
-        /// What the file says.
+        /// The checksum stored in the file.
         expected: String,
-        /// What it holds.
+        /// The checksum computed from the contents.
         found: String,
     },
-    /// Whoever asked for it has gone.
+    /// The requester cancelled or disconnected.
     #[error("the snapshot request was cancelled")]
     Unwanted,
     /// The member cannot be reached.
     #[error("cannot reach the member")]
     Connect(#[from] tonic::transport::Error),
-    /// The member refuses, or breaks off.
+    /// The member rejected the request or aborted the stream.
     #[error("the member failed to send a snapshot")]
     Refused(#[from] Box<Status>),
     /// The state cannot be read or written.
     #[error("the state is unusable")]
     State(#[from] StateError),
-    /// The new cluster contradicts itself.
+    /// The new cluster's configuration is inconsistent.
     #[error("cannot restore")]
     Start(#[from] StartError),
-    /// An etcd still runs on the data that is to be taken over.
+    /// etcd is still running on the data directory to be migrated.
     #[error("etcd is running on this data directory: stop it first")]
     Running,
-    /// etcd's database lacks what is in its log.
+    /// etcd's database lags behind its WAL, and the difference cannot be replayed.
     #[error(
         "etcd's log ends at entry {last} but its database at {applied}: start etcd again and shut it down cleanly, or \
          restore a snapshot"
     )]
     Behind {
-        /// The last entry that the database has.
+        /// Index of the last entry applied to the database.
         applied: u64,
-        /// The last entry that there is.
+        /// The WAL index that the database has not reached.
         last: u64,
     },
-    /// etcd's log is there without its database.
+    /// etcd's WAL exists but its database does not.
     #[error(
         "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again and shut it down cleanly, \
          restore a snapshot, or remove that log to start without its data"
     )]
     NoDatabase(PathBuf),
-    /// Members of the old cluster hold different things.
+    /// The members of the etcd cluster hold inconsistent data.
     #[error("etcd has raised the CORRUPT alarm: its members differ; restore a snapshot of a healthy member")]
     Corrupt,
-    /// There is data already.
+    /// The target data directory is not empty.
     #[error("data-dir {0:?} not empty or could not be read")]
     NotEmpty(PathBuf),
 }
 
-/// Opens a file, after its checksum was compared.
+/// Opens a snapshot and verifies its checksum, unless `skip_hash_check` is set.
 fn open(file: &Path, skip_hash_check: bool) -> Result<File, BackupError> {
     let mut file = File::open(file)?;
     if !skip_hash_check {
@@ -142,22 +142,22 @@ fn check_hash(file: &mut File) -> Result<(), BackupError> {
     if found == expected { Ok(()) } else { Err(BackupError::Checksum { expected: text(expected), found: text(found) }) }
 }
 
-/// Looks into a snapshot. A copy from a data directory has no checksum, which has to be skipped.
+/// Summarizes a snapshot. A database copied from a data directory has no checksum and needs `skip_hash_check`.
 pub fn status(file: &Path, skip_hash_check: bool) -> Result<Contents, BackupError> {
     status::of(open(file, skip_hash_check)?)
 }
 
-/// How a snapshot is restored.
+/// Options for [`restore`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
-    /// Takes a copy from a data directory, which has no checksum.
+    /// Accepts a database copied from a data directory, which has no checksum.
     pub skip_hash_check: bool,
-    /// Added to the last revision; anything but zero ends the history before it. Where it is left out, revisions go on later than
-    /// any that a client can have seen, also of a store that was restored from the same file before.
+    /// Added to the last revision; a non-zero value also compacts the earlier history. If `None`, revisions resume above any that
+    /// a client can have seen, even from an earlier restore of the same file.
     pub bump_revision: Option<u32>,
 }
 
-/// Makes the data of one member of a new cluster from a snapshot.
+/// Creates the data directory of one member of a new cluster from a snapshot.
 pub fn restore(file: &Path, how: RestoreOptions, options: &Options) -> Result<Begin, BackupError> {
     let target = &options.data_dir;
     if target.exists() && std::fs::read_dir(target)?.next().is_some() {
@@ -167,7 +167,8 @@ pub fn restore(file: &Path, how: RestoreOptions, options: &Options) -> Result<Be
     fill(open(file, how.skip_hash_check)?, target, how.bump_revision.map(i64::from), |_| Ok((begin, vec![])))
 }
 
-/// Makes a data directory's state from a file; who its member is, and what is applied on top, may depend on what is in there.
+/// Creates a data directory's state from a snapshot. `begin` derives the member's identity, and the entries to replay, from the
+/// snapshot's metadata.
 fn fill(
     file: File,
     target: &Path,
@@ -175,7 +176,7 @@ fn fill(
     begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
 ) -> Result<Begin, BackupError> {
     let state = target.join("state");
-    // An earlier attempt may have ended in the middle.
+    // An earlier attempt may have been interrupted.
     remove(&state)?;
     crate::directory::make(&state)?;
     let filled = fill_state(file, &state, bump, begin);

@@ -12,20 +12,21 @@ use super::sort::Sorted;
 use crate::state::database::{Database, REVISIONS, StateError};
 use crate::state::keys;
 
-/// Changes of one revision that are brought into the order in which they were made. There are more only where a range was
-/// deleted, and that was done in the order of keys.
+/// Maximum number of changes per revision that are sorted into their original order. Only range deletes produce more, and those
+/// are in key order already.
 const ORDERED_MAX: usize = 1000;
 
 /// A change of a key.
 pub struct Change {
-    /// When it was made.
+    /// The revision of the change.
     pub revision: i64,
-    /// Its place as far as its record says it, length of the key, the key as it is stored, and what is known.
+    /// The recorded sub-revision (one byte), the key length, the escaped key and the payload.
     record: Vec<u8>,
 }
 
 impl Change {
-    /// What a sorter gets of a change, in the place of what was in `record`. `stored` is the change's own record.
+    /// Encodes a change for the sorter, overwriting `record`. `stored` is the change's database record and `known` is the
+    /// payload.
     pub fn write(key: &[u8], stored: &[u8], known: &[u8], record: &mut Vec<u8>) {
         record.clear();
         record.push(keys::place(stored));
@@ -38,7 +39,7 @@ impl Change {
         self.record.first().copied().map_or(0, usize::from)
     }
 
-    /// The key as it is stored, and what is known.
+    /// Returns the escaped key and the payload.
     #[must_use]
     pub fn parts(&self) -> Option<(&[u8], &[u8])> {
         let (length, rest) = self.record.get(1..)?.split_first_chunk()?;
@@ -48,7 +49,7 @@ impl Change {
 
 type Tell<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
 
-/// Tells all changes with their places in their revisions.
+/// Calls `tell` for every change, in order, with its sub-revision.
 pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Tell<'_>) -> Result<(), BackupError> {
     let (mut changes, mut next) = (Vec::new(), 0);
     while let Some((revision, record)) = sorted.pop()? {
@@ -63,8 +64,7 @@ pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Tell<
     Ok(())
 }
 
-/// Tells changes of one revision, of which some may have been told before: `next` is the place behind those. Returns the one behind
-/// these.
+/// Emits a batch of one revision's changes, starting at sub-revision `next`. Returns the next unused sub-revision.
 fn tell_some(
     database: &Database,
     mut changes: Vec<Change>,
@@ -82,7 +82,7 @@ fn tell_some(
         changes.sort_by_cached_key(place);
     }
     for change in &changes {
-        // What was between them may be gone.
+        // Compaction may have removed the changes in between.
         let place = if is_whole { next } else { next.max(change.place()) };
         tell(i64::try_from(place).unwrap_or(i64::MAX), change)?;
         next = place + 1;
@@ -90,7 +90,7 @@ fn tell_some(
     Ok(next)
 }
 
-/// In which order a revision changed keys. That is known from the compacted one on.
+/// Maps the keys that a revision changed to their sub-revisions. Available from the compact revision on.
 fn places(database: &Database, revision: i64) -> Result<BTreeMap<Vec<u8>, usize>, StateError> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(revision + 1, 0));

@@ -18,10 +18,10 @@ use crate::state::database::{
 };
 use crate::state::keys;
 
-/// Bytes that are written together.
+/// Size at which a write batch is flushed.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Reads a file into an empty database. What a crash leaves of it is no state.
+/// Imports a snapshot into an empty database. Not atomic: a crash leaves the database unusable.
 pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupError> {
     let reader = bolt::Reader::open(file)?;
     let (keys, others) = reader.buckets()?.into_iter().partition::<Vec<_>, _>(|bucket| bucket.name == schema::KEYS.as_bytes());
@@ -33,7 +33,7 @@ pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupE
     let last = versions(&reader, keys, database, described.cleaned)?;
     write_described(database, &described, last)?;
     attach(database, &described.leases)?;
-    // Where etcd was about to remove history.
+    // Finish a compaction that etcd had scheduled but not completed.
     compact::clean(database, described.compacted, compact::STEP, |_| true)?;
     database.flush()?;
     Ok(described)
@@ -55,7 +55,7 @@ fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, c
         keys::write_record(&kv, place, &mut record);
         growth.bytes += keys::weight(&kv.key, &record);
         batch.put_cf(&stored, keys::version(&kv.key, kv.mod_revision), &record);
-        // No watch begins in what was compacted.
+        // Watches cannot start in compacted history, so it needs no revision index.
         if kv.mod_revision >= cleaned {
             batch.put_cf(&revisions, keys::revision(kv.mod_revision, place), &kv.key);
         }
@@ -74,7 +74,7 @@ fn write_described(database: &Database, described: &SnapshotMetadata, last: i64)
     batch.put_cf(&meta, REVISION, last.max(described.compacted).to_be_bytes());
     batch.put_cf(&meta, COMPACTED, described.compacted.to_be_bytes());
     batch.put_cf(&meta, AUTH, Auth::of_message(described.auth.clone()).encode());
-    // A member that joins later must not believe that it has everything once it has the log.
+    // The applied index must be non-zero, so that a member that joins later cannot treat the log alone as the complete state.
     let applied = wire_pb::LogId { index: described.index.max(1), ..Default::default() };
     batch.put_cf(&meta, APPLIED, applied.encode_to_vec());
     let leases = database.family(LEASES)?;
@@ -84,7 +84,8 @@ fn write_described(database: &Database, described: &SnapshotMetadata, last: i64)
     database.write(batch)
 }
 
-/// Attaches keys to the leases that their newest versions name, for etcd stores it nowhere else, and counts those that are there.
+/// Attaches each key to the lease in its newest version, which is etcd's only record of the attachment. Also counts the live
+/// keys.
 fn attach(database: &Database, leases: &BTreeMap<i64, Lease>) -> Result<(), StateError> {
     let family = database.family(LEASES)?;
     let mut options = ReadOptions::default();

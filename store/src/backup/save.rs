@@ -15,19 +15,20 @@ use super::BackupError;
 use crate::address::{Address, EndpointUrl};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 
-/// How a member is reached.
+/// Connection settings for a member.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    /// URL on which it serves clients.
+    /// The member's client URL.
     pub endpoint: String,
-    /// Certificate authority of the store.
+    /// Path to the store's CA certificate.
     pub cacert: Option<PathBuf>,
-    /// Certificate and key to show.
+    /// Paths to the client certificate and key.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 impl Client {
-    /// Saves a snapshot, under another name until it is whole. Only the user who asks may read it: it has every secret of the store.
+    /// Saves a snapshot, using a temporary name until it is complete. The file has mode 0600, because it contains every secret in
+    /// the store.
     pub async fn save(&self, file: &Path) -> Result<(), BackupError> {
         let channel = self.connect().await?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -55,7 +56,7 @@ impl Client {
             let endpoint = Endpoint::from_shared(self.endpoint.clone())?;
             return Ok(self.secured(endpoint, None)?.connect().await?);
         };
-        // What HTTP calls the other side matters to nobody there; the scheme says whether there is TLS.
+        // The authority is irrelevant on a Unix socket; the scheme selects TLS.
         let endpoint = Endpoint::from_static(if *tls { "https://localhost" } else { "http://localhost" });
         let endpoint = self.secured(endpoint, place.as_ref().map(EndpointUrl::host))?;
         let path = path.clone();
@@ -66,7 +67,7 @@ impl Client {
         Ok(endpoint.connect_with_connector(connector).await?)
     }
 
-    /// With the certificates that were named, and the name that the member's has to have if it is not the URL's.
+    /// Applies the configured certificates. `host` overrides the URL's host as the expected server name.
     fn secured(&self, endpoint: Endpoint, host: Option<&str>) -> Result<Endpoint, BackupError> {
         let Some(cacert) = &self.cacert else { return Ok(endpoint) };
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(std::fs::read(cacert)?));
@@ -80,12 +81,12 @@ impl Client {
     }
 }
 
-/// Gives what was received its name, if it is whole: the last good snapshot may have that name.
+/// Verifies the download before renaming it, because it may replace the last good snapshot.
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
     let Some(folder) = crate::directory::above(file) else { return Ok(()) };
-    // Snapshots also go into folders that may only be written to, and onto filesystems that sync none.
+    // Tolerate write-only directories and file systems that cannot sync directories.
     let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
     match File::open(folder).and_then(|folder| folder.sync_all()) {
         Err(error) if cannot.contains(&error.kind()) => Ok(()),
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_snapshot_takes_the_place_of_the_one_before() {
+    fn only_a_verified_snapshot_replaces_the_previous_one() {
         let folder = tempfile::tempdir().unwrap();
         let (partial, file) = (folder.path().join("s.db.part"), folder.path().join("s.db"));
         std::fs::write(&file, "good").unwrap();

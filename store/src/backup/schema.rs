@@ -15,7 +15,7 @@ use crate::state::database::{Lease, Memory};
 
 /// The bucket with all versions of all keys.
 pub const KEYS: &str = "key";
-/// The layout that is written.
+/// The etcd storage version of written snapshots.
 pub const STORAGE_VERSION: &str = "3.6.0";
 
 const USERS: &str = "authUsers";
@@ -55,7 +55,7 @@ struct StoredMember {
     client_urls: Vec<String>,
 }
 
-/// Who votes, as etcd stores it.
+/// The Raft `ConfState`, as etcd stores it.
 #[derive(Serialize)]
 struct Voters {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -65,7 +65,7 @@ struct Voters {
     auto_leave: bool,
 }
 
-/// All buckets of a state. That of the keys is empty: it may be longer than memory.
+/// Builds all buckets of a state. The key bucket is left empty, because it may not fit in memory.
 pub fn buckets(memory: &Memory) -> Result<BTreeMap<&'static str, Pairs>, serde_json::Error> {
     let alarm =
         |(alarm, member_id): &(i32, u64)| (pb::AlarmMember { member_id: *member_id, alarm: *alarm }.encode_to_vec(), vec![]);
@@ -134,27 +134,27 @@ fn meta(memory: &Memory) -> Result<Pairs, serde_json::Error> {
     Ok(meta)
 }
 
-/// What is of use of a snapshot beside the keys.
+/// The parts of a snapshot, other than keys, that the store uses.
 #[derive(Debug, Default)]
 pub struct SnapshotMetadata {
     /// Users, roles and permissions.
     pub auth: wire_pb::Auth,
     /// Leases, without the keys that are attached to them.
     pub leases: BTreeMap<i64, Lease>,
-    /// The members of its cluster.
+    /// The members of the source cluster.
     pub members: BTreeMap<u64, Peer>,
-    /// Whether some member found that others hold something else.
+    /// Whether the `CORRUPT` alarm is raised.
     pub is_corrupt: bool,
-    /// How far the log was applied.
+    /// The applied index (`consistent_index`).
     pub index: u64,
-    /// The revision up to which history is gone for clients.
+    /// The compact revision that clients see.
     pub compacted: i64,
-    /// The revision up to which it is gone from the file.
+    /// The revision up to which history is physically removed from the file.
     pub cleaned: i64,
 }
 
 impl SnapshotMetadata {
-    /// Takes a key and its value from a bucket; an error says what is wrong with it. What is of no interest is skipped.
+    /// Parses one bucket entry, ignoring unused ones. The error describes an invalid record.
     pub fn learn(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         let number = || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
         let revision = || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_understood() {
+    fn metadata_round_trips_through_buckets() {
         let memory = memory();
         let mut described = SnapshotMetadata::default();
         for (bucket, pairs) in buckets(&memory).unwrap() {
@@ -236,9 +236,9 @@ mod tests {
         assert_eq!((&Auth::of_message(described.auth), &described.leases), (&*memory.auth, &memory.leases));
     }
 
-    /// As etcd 3.6 writes them.
+    /// The expected values are in etcd 3.6's format.
     #[test]
-    fn members_are_told_in_etcds_words() {
+    fn members_are_encoded_in_etcd_format() {
         let buckets = buckets(&memory()).unwrap();
         let text = |bucket: &str, key: &str| String::from_utf8(buckets[bucket][key.as_bytes()].clone()).unwrap();
         assert_eq!(text("members", "11"), r#"{"id":17,"peerURLs":["http://a:2380"],"name":"a"}"#);

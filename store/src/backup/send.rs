@@ -17,13 +17,14 @@ use crate::limits::SNAPSHOT_PART_BYTES;
 use crate::metrics::requests::Counted;
 use crate::state::store::State;
 
-/// Parts that wait to be sent.
+/// Maximum number of chunks queued for sending.
 const PARTS_WAITING_MAX: usize = 8;
 
 type Sender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 
-/// Sends a snapshot to a client, and notes how many seconds that takes. `reading` says until then that somebody reads.
+/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. `reading` counts it as an open read until
+/// then.
 pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     stream(move |sender| {
         let (begin, _reading) = (Instant::now(), reading);
@@ -34,7 +35,8 @@ pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     })
 }
 
-/// What blocking work sends, and an error behind it however that work fails: a stream that just ends says that it is whole.
+/// Streams the output of blocking work. Any failure, including a panic, appends an error, because a clean end of stream signals a
+/// complete snapshot.
 fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static) -> Receiver {
     let (sender, receiver) = mpsc::channel(PARTS_WAITING_MAX);
     let parts = sender.clone();
@@ -55,7 +57,7 @@ fn with_cause(error: &BackupError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-/// Sends until the end, or until the client is gone. Blocks.
+/// Sends the file and its checksum, stopping early if the client disconnects. Blocks.
 fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
     io::Seek::rewind(&mut file)?;
     let mut hasher = Sha256::new();
@@ -73,7 +75,7 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
     Ok(())
 }
 
-/// One answer of the stream; like etcd's it has no header.
+/// One response of the stream. As in etcd, it has no header.
 fn part(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
     pb::SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: schema::STORAGE_VERSION.to_owned() }
 }
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_that_breaks_off_in_a_panic_does_not_end_like_a_whole_one() {
+    async fn panic_ends_snapshot_stream_with_an_error() {
         let mut parts = stream(|sender| {
             sender.blocking_send(Ok(part(1, vec![7]))).unwrap();
             panic!("in the middle")

@@ -9,30 +9,30 @@ use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// Bytes of records that are sorted in memory: 8 GiB, the most that etcd advises, make a thousand runs.
+/// Size of a run sorted in memory. 8 GiB, etcd's recommended maximum, yields about a thousand runs.
 const RUN_BYTES: usize = 8 << 20;
-/// Bytes of each run that are in memory in the end.
+/// Read buffer size per run during the merge.
 const READ_BYTES: usize = 16 << 10;
 
-/// Takes records.
+/// Collects records and spills them to a file in sorted runs.
 pub struct Sorter {
     file: Arc<File>,
     run_bytes: usize,
-    /// Where runs end in the file.
+    /// The end offset of each run in the file.
     ends: Vec<u64>,
     records: Vec<u8>,
-    /// Revision, and where the record lies in memory.
+    /// Each buffered record's revision and offset in `records`.
     index: Vec<(i64, usize)>,
 }
 
 impl Sorter {
-    /// With an empty file for what does not fit into memory.
+    /// Creates a sorter that spills to `file`, which must be empty.
     #[must_use]
     pub fn new(file: File) -> Self {
         Self { file: Arc::new(file), run_bytes: RUN_BYTES, ends: vec![], records: vec![], index: vec![] }
     }
 
-    /// Takes a record.
+    /// Adds a record, first spilling the current run if it is full.
     pub fn add(&mut self, revision: i64, record: &[u8]) -> io::Result<()> {
         if self.records.len() + record.len() > self.run_bytes && !self.index.is_empty() {
             let run = self.run();
@@ -47,7 +47,7 @@ impl Sorter {
         Ok(())
     }
 
-    /// What is in memory, sorted.
+    /// Drains the buffered records into a sorted run.
     fn run(&mut self) -> Vec<u8> {
         let records = std::mem::take(&mut self.records);
         let mut index = std::mem::take(&mut self.index);
@@ -60,7 +60,7 @@ impl Sorter {
         run
     }
 
-    /// All records, by revision.
+    /// Starts merging the runs.
     pub fn finish(mut self) -> io::Result<Sorted> {
         let last = self.run();
         let begins = [0].into_iter().chain(self.ends.iter().copied());
@@ -92,15 +92,15 @@ impl Read for Part {
     }
 }
 
-/// Gives records, by revision.
+/// Yields records in revision order.
 pub struct Sorted {
     runs: Vec<Box<dyn BufRead>>,
-    /// The revision that each run has next.
+    /// Min-heap of each run's next revision, with the run's index.
     next: BinaryHeap<Reverse<(i64, usize)>>,
 }
 
 impl Sorted {
-    /// Notes what a run has next.
+    /// Pushes a run's next revision onto the heap.
     fn look(&mut self, run: usize) -> io::Result<()> {
         if self.runs[run].fill_buf()?.is_empty() {
             return Ok(());
@@ -131,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_by_revision_and_then_as_they_came(
+        fn sort_by_revision_is_stable(
             records in proptest::collection::vec((0_i64..20, proptest::collection::vec(any::<u8>(), 0..9)), 0..100),
             run_bytes in 1_usize..500,
         ) {

@@ -6,22 +6,22 @@ use std::fs::File;
 use super::checksum::Crc32c;
 use super::{BackupError, bolt, schema, version};
 
-/// What is in a snapshot.
+/// Summary of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
     /// CRC-32C of the buckets' names, keys and values.
     pub hash: u32,
-    /// The last revision of which a key is there.
+    /// The highest revision in the key bucket.
     pub revision: i64,
-    /// Keys that are there at that revision.
+    /// Number of live keys at that revision.
     pub total_keys: u64,
-    /// Bytes of the pages, without the checksum behind them.
+    /// Database size in bytes, excluding the trailing checksum.
     pub total_size: u64,
-    /// The layout that is said to be in the pages; empty before etcd 3.6.
+    /// The recorded storage version; empty before etcd 3.6.
     pub version: String,
 }
 
-/// Reads all pages. Needs memory for the names of the keys.
+/// Scans the whole file. Holds all live keys, without values, in memory.
 pub fn of(file: File) -> Result<Contents, BackupError> {
     let reader = bolt::Reader::open(file)?;
     let mut contents = Contents { hash: 0, revision: 0, total_keys: 0, total_size: reader.bytes(), version: String::new() };

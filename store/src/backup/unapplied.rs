@@ -13,7 +13,7 @@ use wire_pb::proposal::Operation;
 use super::wal;
 use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
 
-/// Who asks, as it stands in etcd's log (`etcdserverpb.RequestHeader`).
+/// The caller's identity in an etcd log entry (`etcdserverpb.RequestHeader`).
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Header {
     #[prost(string, tag = "2")]
@@ -22,22 +22,24 @@ struct Header {
     auth_revision: u64,
 }
 
-/// The field of it in a request (`etcdserverpb.InternalRaftRequest`).
+/// The header's field number in `etcdserverpb.InternalRaftRequest`.
 const HEADER: usize = 100;
-/// Fields of requests that leave nothing behind here: identifiers, what belongs to etcd's second version, questions, logins, and
-/// what members say about themselves and their versions.
+/// Request fields that do not affect the migrated state: IDs, v2 requests, reads, logins, and member attribute and version
+/// updates.
 const WITHOUT_EFFECT: [usize; 14] = [1, 2, 3, HEADER, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
 
-/// What an entry does here: nothing, something, or what cannot be told.
+/// The effect of a WAL entry on this store. `Unknown` means that it cannot be converted.
 enum Effect {
     None,
     Some(Box<Entry>),
     Unknown,
 }
 
-/// The entries that have an effect, and the last one; the error is the first that cannot be applied here. Of members that had others, only
-/// what is known to be decided counts: where more was asked for, etcd itself has to find out. Members that are taken over together go on
-/// behind the last entry: if one began earlier, the others would take its first writes for what they have.
+/// Converts the entries that have an effect. The error is the index of the first entry that cannot be applied. Unless the member
+/// `is_alone`, that includes uncommitted writes, which only etcd can resolve.
+///
+/// The result always ends at the WAL's last index, so that members migrated together resume at the same index. If one resumed
+/// earlier, the others would mistake its first writes for entries that they already have.
 pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
     let mut found: Vec<Entry> = Vec::new();
     for entry in &log.entries {
@@ -74,12 +76,12 @@ fn effect(entry: &wal::Entry) -> Effect {
     Effect::Some(Box::new(Entry { log_id: log_id(entry.index), payload: Payload::Normal(Batch(batch.into())) }))
 }
 
-/// Before everything that the new log has.
+/// Term 0 orders the entry before everything in the new log.
 fn log_id(index: u64) -> LogId {
     LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index }
 }
 
-/// The fields of a request. `None` for one of etcd's second version, which has numbers where requests have messages.
+/// Splits a request into its fields. `None` for a v2 request, which has varints where v3 requests have messages.
 fn fields(mut data: Bytes) -> Option<Vec<(usize, Bytes)>> {
     let mut fields = Vec::new();
     while data.has_remaining() {
@@ -94,7 +96,7 @@ fn fields(mut data: Bytes) -> Option<Vec<(usize, Bytes)>> {
     Some(fields)
 }
 
-/// What is asked for, in the messages that both logs share.
+/// Decodes the operation. Both logs use the same request messages.
 fn operation(field: usize, data: Bytes) -> Option<Operation> {
     let operation = match field {
         4 => Message::decode(data).map(Operation::Put),
@@ -123,7 +125,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// An entry of etcd's log with one field of a request.
+    /// Builds a WAL entry whose request has the given field.
     pub fn request(index: u64, field: usize, message: &[u8]) -> wal::Entry {
         let mut data = vec![1 << 3, 7];
         for number in [field << 3 | 2, message.len()] {
@@ -139,10 +141,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_has_an_effect_is_applied_if_it_is_decided() {
+    fn supported_entries_are_replayed_if_committed() {
         let put = |index| request(index, 4, &pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
         let begun = |index| wal::Entry { index, ..wal::Entry::default() };
-        // etcd 3.4 publishes its members in requests of the second version.
+        // etcd 3.4 publishes member attributes with v2 requests.
         let mut published = request(7, 2, b"PUT");
         published.data = [&published.data, &b"\x28\x00"[..]].concat().into();
         let lease = request(8, 9, &pb::LeaseRevokeRequest { id: 9 }.encode_to_vec());

@@ -3,10 +3,10 @@
 use kontiki_proto::mvccpb::KeyValue;
 use prost::Message;
 
-/// Ends the name of a version that removes its key.
+/// Suffix of a tombstone's bucket key.
 const REMOVED: u8 = b't';
 
-/// The name of a version: revision, place in it, and whether it removes its key.
+/// Encodes a bucket key: revision, sub-revision and tombstone marker.
 #[must_use]
 pub fn key(revision: i64, place: i64, is_removal: bool) -> Vec<u8> {
     let mut key = revision.to_be_bytes().to_vec();
@@ -16,7 +16,7 @@ pub fn key(revision: i64, place: i64, is_removal: bool) -> Vec<u8> {
     key
 }
 
-/// What a name says, if it is one.
+/// Decodes a bucket key into revision, sub-revision and tombstone flag; `None` if it is malformed.
 #[must_use]
 pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
     let (revision, rest) = key.split_first_chunk()?;
@@ -26,13 +26,13 @@ pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
     ((is_removal || end.is_empty()) && revision >= 0 && place >= 0).then_some((revision, place, is_removal))
 }
 
-/// What is stored of a version; of one that removes its key, only the key.
+/// Encodes a bucket value. A tombstone stores only its key.
 #[must_use]
 pub fn value(kv: KeyValue) -> Vec<u8> {
     if kv.version == 0 { KeyValue { key: kv.key, ..Default::default() }.encode_to_vec() } else { kv.encode_to_vec() }
 }
 
-/// A version, from its name and what is stored of it.
+/// Decodes a bucket entry into its sub-revision and key-value pair.
 #[must_use]
 pub fn read(key: &[u8], value: &[u8]) -> Option<(i64, KeyValue)> {
     let (revision, place, is_removal) = place(key)?;
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_as_they_were_written() {
+    fn key_versions_round_trip() {
         let written = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 3, version: 2, value: "v".into(), lease: 9 };
         let removed = KeyValue { key: "k".into(), mod_revision: 4, ..Default::default() };
         for kv in [written, removed] {
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_version_is_refused() {
+    fn malformed_versions_are_rejected() {
         let sound = key(2, 0, false);
         for name in [&sound[..16], b"", &[&sound[..], b"x"].concat(), &key(-1, 0, false), &[b'_'; 8]] {
             assert_eq!(place(name), None, "{name:?}");

@@ -29,10 +29,10 @@ pub(super) const ENTRY: i64 = 2;
 const STATE: i64 = 3;
 pub(super) const CHECKSUM: i64 = 4;
 pub(super) const SNAPSHOT: i64 = 5;
-/// Bytes of the length before a record.
+/// Size of a record's length prefix.
 const HEAD_BYTES: usize = 8;
 
-/// Who writes a log (`etcdserverpb.Metadata`).
+/// The member that owns a WAL (`etcdserverpb.Metadata`).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Metadata {
     #[prost(uint64, tag = "1")]
@@ -41,7 +41,7 @@ pub(super) struct Metadata {
     pub(super) cluster_id: u64,
 }
 
-/// What matters here of an entry (`raftpb.Entry`).
+/// A Raft log entry (`raftpb.Entry`).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Entry {
     /// Zero for requests; others change the membership.
@@ -55,53 +55,53 @@ pub struct Entry {
     pub(super) data: Bytes,
 }
 
-/// What matters here of a snapshot's note (`walpb.Snapshot`).
+/// The used subset of a snapshot record (`walpb.Snapshot`).
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Snapshot {
     #[prost(uint64, tag = "1")]
     index: u64,
 }
 
-/// A note of how far the log is decided (`raftpb.HardState`).
+/// The commit index from `raftpb.HardState`.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Decided {
     #[prost(uint64, tag = "3")]
     commit: u64,
 }
 
-/// What a log says behind an index.
+/// A WAL's metadata and its entries after a given index.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Log {
-    /// The member that wrote it.
+    /// ID of the member that wrote the WAL.
     pub member_id: u64,
-    /// Its cluster.
+    /// ID of that member's cluster.
     pub cluster_id: u64,
-    /// Where the last snapshot was taken, by which a database may have been replaced.
+    /// Index of the latest snapshot, which may supersede the database.
     pub snapshot: u64,
-    /// Up to where the member knew that entries count.
+    /// The member's last recorded commit index.
     pub committed: u64,
-    /// The entries behind the index, committed or not.
+    /// The entries after the index, committed or not.
     pub entries: Vec<Entry>,
 }
 
-/// The segments in a folder: number and name.
+/// Lists the segments in a directory by sequence number and file name.
 pub(super) fn segments(folder: &Path) -> io::Result<Vec<(u64, String)>> {
     let names = std::fs::read_dir(folder)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     Ok(names.filter_map(|name| Some((parts(&name)?.0, name))).collect())
 }
 
-/// The last of them.
+/// The segment with the highest sequence number.
 pub(super) fn newest(folder: &Path) -> io::Result<Option<(u64, String)>> {
     Ok(segments(folder)?.into_iter().max())
 }
 
-/// What a segment's name says: its number, and the entry with which it begins.
+/// Parses a segment's file name into its sequence number and first entry index.
 fn parts(name: &str) -> Option<(u64, u64)> {
     let (number, first) = name.strip_suffix(".wal")?.split_once('-')?;
     Some((u64::from_str_radix(number, 16).ok()?, u64::from_str_radix(first, 16).ok()?))
 }
 
-/// Reads what a log says behind an index; `None` where there is none.
+/// Reads a WAL, keeping the entries after `index`; `None` if there are no segments.
 pub fn behind(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     let mut segments = segments(folder)?;
     segments.sort_unstable();
@@ -114,7 +114,7 @@ pub fn behind(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     Ok(log)
 }
 
-/// Whether an etcd has written a log into a folder. It notes there how far that is decided, which no transcript does.
+/// Whether a directory holds a WAL written by etcd. etcd writes `HardState` records, which the WAL mirror never does.
 pub(super) fn is_of_etcd(folder: &Path) -> io::Result<bool> {
     let segments = match segments(folder) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(false),
@@ -122,7 +122,7 @@ pub(super) fn is_of_etcd(folder: &Path) -> io::Result<bool> {
     };
     for (_, name) in segments {
         let mut segment = BufReader::new(File::open(folder.join(name))?);
-        // The end of either may be torn.
+        // Either kind of WAL may have a torn tail.
         while let Ok(Some(found)) = record(&mut segment) {
             if found.kind == STATE {
                 return Ok(true);
@@ -132,14 +132,14 @@ pub(super) fn is_of_etcd(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The checksum of a record behind one that has another.
+/// A record's checksum, chained from the previous record's checksum `before`.
 pub(super) fn sum(before: u32, data: &[u8]) -> u32 {
     let mut sum = Crc32c::after(before);
     sum.add(data);
     sum.finish()
 }
 
-/// Adds a record behind one with a checksum; returns its own.
+/// Appends a record chained from the checksum `before`, and returns its checksum.
 pub(super) fn put(kind: i64, data: Bytes, before: u32, into: &mut Vec<u8>) -> u32 {
     let record = Record { kind, sum: sum(before, &data), data };
     let (bytes, whole) = (record.encoded_len(), length(&record) - HEAD_BYTES);
@@ -151,7 +151,7 @@ pub(super) fn put(kind: i64, data: Bytes, before: u32, into: &mut Vec<u8>) -> u3
     record.sum
 }
 
-/// Bytes that a record takes, with its length before it and zeros behind it.
+/// A record's size on disk, including the length prefix and padding.
 pub(super) fn length(record: &Record) -> usize {
     HEAD_BYTES + record.encoded_len().next_multiple_of(8)
 }
@@ -176,7 +176,7 @@ fn read(mut segment: impl Read, index: u64, log: &mut Log) -> io::Result<()> {
             }
             ENTRY => {
                 let entry = Entry::decode(data)?;
-                // One that comes again takes the place of all from there on.
+                // A repeated index overwrites all entries from that index on.
                 while log.entries.pop_if(|known| known.index >= entry.index).is_some() {}
                 log.entries.extend(Some(entry).filter(|entry| entry.index > index));
             }
@@ -196,7 +196,7 @@ pub(super) fn record(segment: &mut impl Read) -> io::Result<Option<Record>> {
         read => read?,
     }
     let [length @ .., padding] = head;
-    // Only where the highest bit is set are there zeros behind the record.
+    // The record is padded only if the highest bit is set.
     let padding = if padding & 0x80 == 0 { 0 } else { usize::from(padding & 7) };
     let length = length.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte));
     if length == 0 {
@@ -220,7 +220,7 @@ pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// A segment of a member with entries that are known to count up to one.
+    /// Builds a member's segment with the given entries and commit index.
     pub fn of_member(member_id: u64, cluster_id: u64, entries: &[Entry], commit: u64) -> Vec<u8> {
         let entries = entries.iter().map(|entry| (ENTRY, entry.encode_to_vec()));
         let around =
@@ -240,7 +240,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_log_says_whose_it_is_and_what_it_has_behind_an_index() {
+    fn wal_yields_member_identity_and_entries_after_index() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(behind(folder.path(), 5).unwrap(), None);
         let write = |name: &str, segment: &[u8]| std::fs::write(folder.path().join(name), segment).unwrap();

@@ -17,21 +17,21 @@ use super::wal::{self, ENTRY, METADATA, SNAPSHOT};
 use crate::raft::types::{Entry, Payload};
 use crate::state::store::Identity;
 
-/// Bytes of a segment: etcd's own figure.
+/// Segment size, following etcd.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Bits of a request's number that say where it stands in its entry.
+/// Number of low bits of a request ID that hold its position within the entry.
 const PLACE_BITS: u32 = 16;
-/// Entries that are read together from the log.
+/// Number of entries read from the Raft log at a time.
 const ENTRIES_READ: u64 = 64;
 
-/// What matters here of a batch of proposals.
+/// A partial decoding of a proposal batch.
 #[derive(Clone, PartialEq, Message)]
 struct Batch {
     #[prost(message, repeated, tag = "1")]
     proposals: Vec<Proposal>,
 }
 
-/// The operations that change keys and leases. Nobody reads them here: etcd's log has the same messages, under other tags.
+/// The operations that change keys and leases. They are not decoded, because etcd's log uses the same messages under other tags.
 #[derive(Clone, PartialEq, Message)]
 struct Proposal {
     #[prost(bytes = "bytes", optional, tag = "3")]
@@ -48,7 +48,7 @@ struct Proposal {
     lease_revoke: Option<Bytes>,
 }
 
-/// A request as it stands in etcd's log (`etcdserverpb.InternalRaftRequest`).
+/// A request in etcd's log format (`etcdserverpb.InternalRaftRequest`).
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(uint64, tag = "1")]
@@ -68,7 +68,7 @@ struct Request {
 }
 
 impl Request {
-    /// `None` where a proposal is about something else.
+    /// `None` if the proposal is not a key or lease operation.
     fn of(id: u64, proposal: Proposal) -> Option<Self> {
         if proposal == Proposal::default() {
             return None;
@@ -78,42 +78,42 @@ impl Request {
     }
 }
 
-/// How far a transcript has come.
+/// The mirror's write position.
 #[derive(Debug, Default)]
 struct Position {
-    /// The number of the last segment, and its bytes.
+    /// Sequence number of the last segment, whose length is `bytes`.
     segment: u64,
     bytes: u64,
     sum: u32,
-    /// The index of the last entry in it.
+    /// Index of the last entry written.
     index: u64,
-    /// The number of the last request: after a crash entries are applied again.
+    /// ID of the last request written, used to skip entries that are reapplied after a crash.
     request: u64,
 }
 
-/// Writes it.
+/// Appends applied requests to segments in etcd's WAL format.
 pub struct WalMirror {
     folder: PathBuf,
-    /// How each segment begins.
+    /// The metadata record at the start of each segment.
     metadata: Bytes,
-    /// How many segments stay; zero is all of them.
+    /// Number of segments to retain; zero means unlimited.
     segments_max: u64,
     file: File,
     at: Position,
     /// Records that are not written yet.
     records: Vec<u8>,
-    /// Whether all that is written is on the disk.
+    /// Whether all written data has been synced.
     is_synced: bool,
-    /// Whether there was none before.
+    /// Whether the mirror was created rather than reopened.
     is_first: bool,
 }
 
 impl WalMirror {
-    /// Goes on with what stands in a member's data directory, unless the member is new; `None` where an etcd has left its own
-    /// there. Blocks.
+    /// Reopens the mirror in a data directory, or starts an empty one for a new member. Returns `None` if the directory holds
+    /// etcd's own files. Blocks.
     ///
     /// # Errors
-    /// The folder cannot be used.
+    /// The directory cannot be read or written.
     pub fn open(data_dir: &Path, identity: Identity, is_new: bool, segments_max: u64) -> io::Result<Option<Self>> {
         let member = data_dir.join(super::migration::LEFT);
         if member.join("snap").exists() {
@@ -122,7 +122,7 @@ impl WalMirror {
         let folder = member.join("wal");
         crate::directory::make(&folder)?;
         if is_new {
-            // Of an earlier member, whose own data somebody has deleted.
+            // Left over from an earlier member whose data was deleted.
             for (_, name) in wal::segments(&folder)? {
                 std::fs::remove_file(folder.join(name))?;
             }
@@ -132,12 +132,12 @@ impl WalMirror {
             let path = folder.join(name);
             let file = OpenOptions::new().read(true).append(true).open(&path)?;
             let at = Position { segment, ..end(&file)? };
-            // Where a new segment has only begun, the one before it says how far this has come.
+            // A segment without entries does not record the position, so use the previous one.
             if at.index == 0 && segment > 0 {
                 std::fs::remove_file(path)?;
                 continue;
             }
-            // What a crash cut off.
+            // Truncate a tail torn by a crash.
             file.set_len(at.bytes)?;
             let records = Vec::new();
             return Ok(Some(Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: false }));
@@ -146,16 +146,16 @@ impl WalMirror {
         let (at, records) = <(Position, Vec<u8>)>::default();
         let mut new = Self { folder, metadata, segments_max, file, at, records, is_synced: false, is_first: true };
         new.begin_segment();
-        // It begins where nothing was.
+        // A WAL starts with an empty snapshot record.
         new.record(SNAPSHOT, Bytes::new());
         new.write()?;
         Ok(Some(new))
     }
 
-    /// Adds the requests of entries that are about to be applied.
+    /// Appends the requests of entries that are about to be applied.
     ///
     /// # Errors
-    /// They cannot be written. What comes after them would not be a beginning any more.
+    /// The write failed. Appending further entries would break the prefix invariant.
     pub fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
         for entry in entries {
             let Payload::Normal(batch) = &entry.payload else { continue };
@@ -173,11 +173,11 @@ impl WalMirror {
         if self.at.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
     }
 
-    /// Adds what a power cut took of the entries before `end`, or all of them where there was no transcript. The log still has those
-    /// from `begin` on: `read` returns its entries from one index up to before another.
+    /// Backfills the entries before `end` that were lost in a power failure, or all of them for a new mirror. `begin` is the
+    /// first index in the Raft log, and `read` returns the entries in a half-open range.
     ///
     /// # Errors
-    /// They cannot be read or written.
+    /// The entries cannot be read or written.
     pub fn complete(&mut self, begin: u64, end: u64, read: impl Fn(u64, u64) -> io::Result<Vec<Entry>>) -> io::Result<()> {
         if self.is_first && begin > 0 {
             self.skip()?;
@@ -191,8 +191,8 @@ impl WalMirror {
         Ok(())
     }
 
-    /// Takes away what cannot be gone on with. The member goes on without, and its next start would write behind a gap that no reader
-    /// sees.
+    /// Deletes a mirror that cannot be continued. The member keeps running without it, so the next start would otherwise append
+    /// after a gap that readers cannot detect.
     pub fn remove(self) {
         for (_, name) in wal::segments(&self.folder).into_iter().flatten() {
             if let Err(error) = std::fs::remove_file(self.folder.join(&name)) {
@@ -201,7 +201,7 @@ impl WalMirror {
         }
     }
 
-    /// The file that has to be synced, if there is anything in it that is not on the disk.
+    /// Returns the file for the caller to sync, if it has unsynced writes.
     ///
     /// # Errors
     /// There are too many open files.
@@ -210,10 +210,10 @@ impl WalMirror {
         (!is_synced).then(|| self.file.try_clone()).transpose()
     }
 
-    /// The state was replaced by a later one: readers find a gap.
+    /// Writes an index gap that readers can detect, for when a snapshot replaces the state.
     ///
     /// # Errors
-    /// That cannot be written.
+    /// The write failed.
     pub fn skip(&mut self) -> io::Result<()> {
         self.at.index += 1;
         self.entry(0, Bytes::new());
@@ -257,12 +257,12 @@ impl WalMirror {
     }
 }
 
-/// The name of a segment that begins with an entry.
+/// The file name of a segment whose first entry has index `first`.
 fn name(segment: u64, first: u64) -> String {
     format!("{segment:016x}-{first:016x}.wal")
 }
 
-/// Where the last segment ends: before what is torn.
+/// The position after a segment's last intact record.
 fn end(file: &File) -> io::Result<Position> {
     let mut at = Position::default();
     let mut segment = BufReader::new(file);
@@ -308,7 +308,7 @@ mod tests {
         Entry { log_id, payload: Payload::Normal(types::Batch(batch.encode_to_vec().into())) }
     }
 
-    /// The keys that etcd's reader would find: it goes on as long as no index is missing.
+    /// The keys that etcd's reader would find. It stops at the first index gap.
     fn found(data_dir: &Path) -> Vec<String> {
         let folder = data_dir.join("member/wal");
         let (mut keys, mut segments) = (Vec::new(), wal::segments(&folder).unwrap());
@@ -330,12 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn each_request_stands_there_once_whatever_crashes() {
+    fn each_request_is_mirrored_once_across_crashes() {
         let folder = tempfile::tempdir().unwrap();
         let open = || open(folder.path(), false).unwrap();
         let mut transcript = open();
         transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"])]).unwrap();
-        // The last write was torn, and some of what was applied is applied again.
+        // The last write is torn, and some entries are reapplied.
         let path = folder.path().join("member/wal").join(name(0, 0));
         let length = std::fs::metadata(&path).unwrap().len();
         File::options().write(true).open(&path).unwrap().set_len(length - 3).unwrap();
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
         let log = wal::behind(&folder.path().join("member/wal"), 3).unwrap().unwrap();
         assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "etcd's tools ask so");
-        // Old segments go, and the rest goes on.
+        // The mirror continues across segment rotations, and old segments are removed.
         open().next_segment().unwrap();
         let mut transcript = open();
         transcript.add(&[entry(6, &["d"])]).unwrap();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_power_cut_took_is_written_again_from_the_log() {
+    fn entries_lost_in_power_failure_are_backfilled_from_raft_log() {
         let folder = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a", "b"]), entry(4, &["c"]), entry(90, &["d"]), entry(91, &["e"])];
         let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
@@ -373,19 +373,19 @@ mod tests {
         assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since");
         transcript.add(&log[1..]).unwrap();
         transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
-        // The last entry is not applied yet: it comes by itself.
+        // The last entry is not applied yet; it is mirrored when it is.
         open(folder.path(), false).unwrap().complete(0, 91, read).unwrap();
         assert_eq!(found(folder.path()), ["a", "b", "c", "d"]);
     }
 
     #[test]
-    fn what_was_not_written_down_is_no_gap_that_nobody_sees() {
+    fn unmirrored_entries_leave_a_detectable_gap() {
         let folder = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a"]), entry(4, &["b"]), entry(5, &["c"])];
         let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
         let mut transcript = open(folder.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
-        // The disk was full for a while, and the log begins with the last entry by now.
+        // The disk was full for a while, and the Raft log has since been purged up to the last entry.
         transcript.remove();
         let mut transcript = open(folder.path(), false).unwrap();
         transcript.complete(5, 6, read).unwrap();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_begins_anew() {
+    fn new_member_discards_existing_mirror() {
         let folder = tempfile::tempdir().unwrap();
         open(folder.path(), true).unwrap().add(&[entry(3, &["a"])]).unwrap();
         open(folder.path(), true).unwrap().add(&[entry(3, &["b"])]).unwrap();
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_etcd_left_stays_as_it_is() {
+    fn mirror_is_disabled_if_etcd_files_exist() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
         assert!(open(folder.path(), true).is_none());

@@ -21,8 +21,8 @@ use crate::state::keys;
 use crate::state::rocks::Budget;
 use crate::state::store::State;
 
-/// Writes everything that a member has applied into a file that has no name any more, and returns it with its length.
-/// `is_wanted` is asked now and then. Blocks.
+/// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls `is_wanted` for cancellation.
+/// Blocks.
 pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
     let folder = state.outgoing();
     std::fs::create_dir(folder.path())?;
@@ -35,10 +35,10 @@ pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64),
     written
 }
 
-/// Writes a database that nobody else uses, with a folder for temporary files.
+/// Exports a database that the caller uses exclusively. Temporary files are created in `folder`.
 pub fn write_database(database: &Database, folder: &Path, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
     let memory = database.load()?;
-    // What clients can no longer read is not told; a member removes it only bit by bit.
+    // Compacted history must not be exported, and a member removes it only gradually.
     compact::clean(database, memory.compacted, compact::STEP, |_| is_wanted())?;
     let mut writer = bolt::Writer::new(BufWriter::new(create(&folder.join("db"))?))?;
     for (name, pairs) in schema::buckets(&memory).map_err(io::Error::from)? {

@@ -94,7 +94,7 @@ impl pb::auth_server::Auth for Services {
         let request = request.into_inner();
         let state = &self.handle.core.state;
         loop {
-            // What was changed a moment ago through another member counts.
+            // Linearizable read, to see changes just made through another member.
             self.handle.read_index().await?;
             let auth = self.auth();
             let hash = auth.password_of(&request.name)?.to_owned();
@@ -106,11 +106,11 @@ impl pb::auth_server::Auth for Services {
             let index = *state.applied_index().borrow();
             let token = state.tokens().make(&request.name, auth.revision, index, unix_seconds())?;
             if state.tokens().are_remembered() {
-                // Every member must know it before the client shows it to one.
+                // Replicate the token before the client can present it to any member.
                 let change = wire_pb::AuthToken { user: request.name.clone(), token: token.clone() };
                 self.handle.on_behalf_of(Caller::Trusted).auth_change(Change::Token(change)).await?;
             }
-            // The password may have been changed before the token was known: whoever has the old one would keep it.
+            // Retry if auth changed meanwhile: otherwise a token obtained with an old password could outlive the password change.
             if self.auth().revision == auth.revision {
                 return Ok(Response::new(pb::AuthenticateResponse { header: self.header(), token }));
             }
@@ -134,7 +134,7 @@ impl pb::auth_server::Auth for Services {
         let handle = self.of(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        // Unlike with a new user, an empty one leaves it to the hash that is given: without any, nobody logs in any more.
+        // Unlike in `user_add`, an empty password selects the supplied hash. If that is empty too, password login is disabled.
         request.hashed_password =
             if password.is_empty() { given_hash(&request.hashed_password)? } else { self.hash(password).await? };
         let header = handle.auth_change(Change::UserChangePassword(request)).await?;
@@ -144,7 +144,7 @@ impl pb::auth_server::Auth for Services {
     async fn user_get(&self, request: Request<pb::AuthUserGetRequest>) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         let name = request.into_inner().name;
-        // Everyone may look at oneself.
+        // Users may read their own record.
         let own = matches!(&caller, Caller::User { name: caller, .. } if **caller == *name);
         if !own {
             auth.admin(&caller)?;
@@ -184,7 +184,7 @@ impl pb::auth_server::Auth for Services {
 }
 
 impl Services {
-    /// Makes one change on behalf of whoever asks for it.
+    /// Applies one auth change on behalf of the request's caller.
     async fn change<T>(
         &self,
         request: Request<T>,
@@ -194,7 +194,7 @@ impl Services {
         Ok(Some(handle.auth_change(change(request.into_inner())).await?))
     }
 
-    /// Who asks, and the users there are: what was changed through another member a moment ago counts.
+    /// Returns the caller and the auth state after a linearizable read, which includes changes just made through another member.
     async fn asked(&self, shown: Credentials) -> Result<(Caller, Arc<Auth>), Error> {
         self.handle.read_index().await?;
         Ok((self.caller(&shown).await?.by_name(), self.auth()))
@@ -204,7 +204,7 @@ impl Services {
         self.handle.core.state.auth()
     }
 
-    /// What the log and the disk have in a password's place.
+    /// Hashes a password with bcrypt. Only the hash reaches the log and the disk.
     async fn hash(&self, password: String) -> Result<String, Status> {
         let cost = self.handle.core.options.bcrypt_cost;
         let hash = blocking(move || bcrypt::hash(password, cost)).await?;
@@ -212,18 +212,18 @@ impl Services {
     }
 }
 
-/// What the role `root` permits, as etcd writes it: all keys.
+/// The permission that etcd reports for the role `root`: all keys.
 fn everything() -> authpb::Permission {
     authpb::Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end: Bytes::from_static(b"\0") }
 }
 
-/// A hash that a client has made itself, and sends in base64.
+/// Decodes a base64 password hash supplied by the client.
 fn given_hash(text: &str) -> Result<String, Status> {
     let refused = |_| Status::unknown("auth: authentication failed, password was given for no password user");
     Ok(String::from_utf8_lossy(&BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(refused)?).into_owned())
 }
 
-/// bcrypt is slow on purpose.
+/// Runs bcrypt, which is deliberately slow, on the blocking pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     Ok(tokio::task::spawn_blocking(work).await.map_err(|_| Error::Stopped)?)
 }

@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
 const VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// Versions that are told apart: names that somebody made up must not fill the memory.
+/// Maximum number of distinct versions, so that arbitrary client-supplied values cannot exhaust memory.
 const VERSIONS_MAX: usize = 32;
 
 /// The counters of all versions.
@@ -19,7 +19,7 @@ pub(super) struct Clients {
     known: Mutex<Vec<Arc<Client>>>,
 }
 
-/// The counters of one version. A connection finds them once.
+/// The counters of one version, looked up once per connection.
 pub(super) struct Client {
     version: Option<HeaderValue>,
     unary: Counter,
@@ -27,19 +27,19 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Whether a request is of such a client.
+    /// Whether a request carries this version.
     pub(super) fn sends(&self, headers: &HeaderMap) -> bool {
         self.version.as_ref() == headers.get(VERSION)
     }
 
-    /// It sends one.
+    /// Counts one request.
     pub(super) fn count(&self, is_unary: bool) {
         if is_unary { &self.unary } else { &self.streams }.inc();
     }
 }
 
 impl Clients {
-    /// The client that sends a request.
+    /// The counters for a request's version.
     pub(super) fn of(&self, headers: &HeaderMap) -> Arc<Client> {
         let mut known = self.known.lock();
         if let Some(client) = known.iter().find(|client| client.sends(headers)) {
@@ -59,7 +59,6 @@ impl Clients {
         client
     }
 
-    /// Adds them to a registry.
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("etcd_server_client_requests", "Number of requests, by client API version", self.requests.clone());
     }
@@ -71,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_told_apart_as_long_as_there_are_few() {
+    fn version_label_cardinality_is_bounded() {
         let clients = Clients::default();
         let headers = |version: &str| HeaderMap::from_iter([(VERSION, HeaderValue::from_str(version).unwrap())]);
         clients.of(&headers("3.6")).count(true);

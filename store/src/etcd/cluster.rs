@@ -11,7 +11,7 @@ use super::Services;
 use crate::kv::Kv;
 use crate::service::{Handle, members};
 
-/// The header and the members after a change. As with etcd, members have nothing to do with revisions.
+/// The response header and member list after a change. As in etcd, the header has no revision.
 fn after(handle: &Handle) -> (Option<pb::ResponseHeader>, Vec<pb::Member>) {
     (Some(handle.header(0)), handle.members())
 }
@@ -44,7 +44,7 @@ impl pb::cluster_server::Cluster for Services {
         let id = request.into_inner().id;
         handle.member_change(Change::Remove(id)).await?;
         let (header, mut members) = after(&handle);
-        // Whoever removed itself is not told any more that it is applied.
+        // A member that removed itself does not receive the commit of that change, so it may still list itself.
         members.retain(|member| member.id != id);
         tracing::info!(id = format!("{id:x}"), "removed member");
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))

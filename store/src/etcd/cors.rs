@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderValue, header};
 /// Any origin.
 const ANY: &str = "*";
 
-/// The origin that an answer names as allowed; none if that of the request is not. Where none is named, all are allowed.
+/// The `Access-Control-Allow-Origin` value for a request; `None` if its origin is not allowed. An empty list allows all origins.
 pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
     if origins.is_empty() || origins.iter().any(|origin| origin == ANY) {
         return Some(HeaderValue::from_static(ANY));
@@ -13,7 +13,7 @@ pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderV
     request.get(header::ORIGIN).filter(|origin| origins.iter().any(|allowed| allowed == *origin)).cloned()
 }
 
-/// Says in an answer that pages of an origin may call, and how.
+/// Adds the CORS headers that allow `origin` to a response.
 pub(super) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
     answer.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
     answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pages_of_named_origins_may_call() {
+    fn only_listed_origins_are_allowed() {
         let check = |origins: &[&str], origin: Option<&'static str>, expected: Option<&str>| {
             let origins: Vec<String> = origins.iter().map(|origin| (*origin).to_owned()).collect();
             let request: HeaderMap =

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-/// Proclamations that wait for an observer.
+/// Maximum number of proclamations queued for an observer.
 const PROCLAMATIONS_WAITING_MAX: usize = 16;
 
 type Proclamations = mpsc::Sender<Result<election::LeaderResponse, Status>>;
@@ -107,7 +107,7 @@ async fn proclaim(
     if held { Ok(header) } else { Err(Status::unknown("election: not leader")) }
 }
 
-/// Tells what one leader proclaims, until it leads no more.
+/// Streams one leader's proclamations until it loses leadership.
 async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Result<(), Error> {
     let revision = |header: Option<pb::ResponseHeader>| header.map_or(0, |header| header.revision);
     let (leader, header) = match queue::first(store, name).await? {

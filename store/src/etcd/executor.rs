@@ -21,12 +21,12 @@ use tokio::task::coop::has_budget_remaining;
 use crate::coalescing::CoalescingIo;
 use crate::tls::Connection;
 
-/// Rounds of a turn, after which other tasks have theirs.
+/// Maximum number of rounds per poll before yielding to other tasks.
 const ROUNDS_MAX: usize = 32;
 
 type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where hyper leaves calls that begin.
+/// A hyper executor that queues new calls for the connection's task.
 #[derive(Clone, Default)]
 pub(super) struct Calls(Arc<Mutex<Vec<Call>>>);
 
@@ -36,21 +36,21 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     }
 }
 
-/// The task, which needs no waking while it is at work: it looks at its bells before it rests.
+/// The task's waker. A running task is not woken, because it checks its wake flags before going idle.
 #[derive(Default)]
 struct Task {
     waker: AtomicWaker,
     is_at_work: AtomicBool,
 }
 
-/// Says that a part of the task has something to do.
+/// Marks one part of the task, the connection or its calls, as ready to be polled.
 struct WakeFlag {
     rung: AtomicBool,
     task: Arc<Task>,
 }
 
 impl WakeFlag {
-    /// A new one has rung: the first turn looks at everything.
+    /// The flag starts set, so that everything is polled the first time.
     fn new(task: &Arc<Task>) -> Arc<Self> {
         Arc::new(Self { rung: AtomicBool::new(true), task: task.clone() })
     }
@@ -85,14 +85,14 @@ pub(super) struct ConnectionTask<C> {
 }
 
 impl<C: Future> ConnectionTask<C> {
-    /// `connection` writes to `gathering` and leaves its calls in `begun`.
+    /// `connection` must write to `gathering` and spawn its calls on `begun`.
     pub(super) fn new(connection: C, gathering: CoalescingIo<Connection>, begun: Calls) -> Self {
         let task = Arc::new(Task::default());
         let (of_connection, of_calls) = (WakeFlag::new(&task), WakeFlag::new(&task));
         Self { connection: Box::pin(connection), gathering, begun, calls: FuturesUnordered::new(), task, of_connection, of_calls }
     }
 
-    /// Polls what has something to do; ready when the connection has ended.
+    /// Polls the parts that were woken. Returns `Ready` when the connection has ended.
     fn round(&mut self) -> Poll<()> {
         if self.of_calls.has_rung() {
             let waker = Waker::from(self.of_calls.clone());
@@ -114,7 +114,7 @@ impl<C: Future> ConnectionTask<C> {
         Poll::Pending
     }
 
-    /// Writes what the turn has gathered; an error means that nobody is there any more.
+    /// Writes the coalesced data. An error means that the client has disconnected.
     fn send(&self) -> Result<(), IoError> {
         let waker = Waker::from(self.of_connection.clone());
         self.gathering.end_turn(&mut Context::from_waker(&waker))
@@ -136,7 +136,7 @@ impl<C: Future> Future for ConnectionTask<C> {
         while self.has_something_to_do() && rounds < ROUNDS_MAX && has_budget_remaining() {
             rounds += 1;
             if self.round().is_ready() {
-                // Last words; whoever went away does not hear them.
+                // Best-effort final write: the client may have disconnected.
                 drop(self.send());
                 return Poll::Ready(());
             }

@@ -23,7 +23,7 @@ use super::serve::admit;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::service::Handle;
 
-/// Paths below `/v3`, and the calls that they stand for.
+/// Paths under `/v3`, with their gRPC service and method.
 const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),
@@ -77,19 +77,18 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/observe", "v3electionpb.Election", "Observe"),
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
-/// JSON is larger than what it stands for.
+/// JSON is larger than the protobuf message that it encodes.
 const BODY_BYTES_MAX: usize = 3 * REQUEST_BYTES_MAX;
 const JSON: &str = "application/json";
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
 
-/// The gateway.
 pub(super) struct Gateway {
     routes: Routes,
     methods: BTreeMap<&'static str, MethodDescriptor>,
 }
 
 impl Gateway {
-    /// Over the services; `None` if their descriptors cannot be read.
+    /// Creates a gateway to the gRPC `routes`; `None` if the service descriptors cannot be decoded.
     pub(super) fn new(routes: Routes) -> Option<Self> {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).ok()?;
         let mut methods = BTreeMap::new();
@@ -100,9 +99,9 @@ impl Gateway {
         Some(Self { routes, methods })
     }
 
-    /// Answers one request.
+    /// Handles one request.
     pub(super) async fn answer(&self, handle: &Handle, request: Request<Incoming>) -> Response<Body> {
-        // Certificates name no users here: whoever counts on that is told.
+        // The gateway does not authenticate by client certificate, so reject clients that may rely on it.
         let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
         if is_named && handle.core.state.auth().enabled {
             return page(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
@@ -132,7 +131,7 @@ impl Gateway {
         let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.to_bytes();
         let messages = messages(&method.input(), &body)?;
         let service = method.parent_service().full_name().to_owned();
-        // A watch goes on when its requests end; a keep-alive ends with them.
+        // A watch outlives its last request message; a keep-alive stream ends with it.
         let open = method.name() == "Watch";
         let mut call = Request::new(request_body(&messages, open));
         *call.method_mut() = Method::POST;
@@ -160,7 +159,7 @@ impl Gateway {
     }
 }
 
-/// What a call is told of a request's headers: those that begin with `Grpc-Metadata-`, and the token where HTTP has it.
+/// Converts HTTP headers to gRPC metadata: the supported `Grpc-Metadata-*` headers and `Authorization`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let passed = ["authorization", "token", "hasleader"].into_iter().filter_map(|name| {
         let bare = headers.get(name).filter(|_| name == "authorization");
@@ -177,14 +176,14 @@ fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>
     let message = |value: Result<serde_json::Value, serde_json::Error>| {
         let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
         let value = value.map_err(|error| invalid(&error))?;
-        // etcd's gateway passes over fields that it does not know.
+        // etcd's gateway ignores unknown fields.
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         DynamicMessage::deserialize_with_options(kind.clone(), value, &options).map_err(|error| invalid(&error))
     };
     values.map(message).collect()
 }
 
-/// Messages in gRPC's frames, and whether more may come.
+/// Frames messages as a gRPC request body. If `open`, the stream stays open after the last one.
 fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
     use prost::Message;
     let mut framed = BytesMut::new();
@@ -201,14 +200,14 @@ fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
     Body::new(http_body_util::StreamBody::new(first))
 }
 
-/// The messages of an answer; an error ends them.
+/// Decodes the messages of a gRPC response. An error ends the stream.
 fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send {
     async_stream(move |sender| async move {
         let mut buffer = BytesMut::new();
         loop {
             let frame = tokio::select! {
                 frame = body.frame() => frame,
-                // A watch of a quiet key would outlive its client.
+                // Otherwise a watch on an idle key would outlive its client.
                 () = sender.closed() => None,
             };
             let Some(frame) = frame else { return };
@@ -234,7 +233,7 @@ fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item 
 
 type Frames = tokio::sync::mpsc::Sender<Result<DynamicMessage, Status>>;
 
-/// Sends the messages that are whole.
+/// Sends the complete messages in `buffer`. Returns `false` if the receiver was dropped.
 async fn send_whole(buffer: &mut BytesMut, kind: &MessageDescriptor, sender: &Frames) -> bool {
     while let Some(length) = buffer.get(1..5).and_then(|length| length.first_chunk::<4>()) {
         let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
@@ -270,7 +269,7 @@ fn json(message: &DynamicMessage) -> Result<String, Status> {
     String::from_utf8(text).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// One JSON object a line, each in `result`.
+/// A streaming response with one JSON object per line, each message wrapped in `result`.
 fn stream(frames: impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send + 'static) -> Response<Body> {
     let line = |frame: Result<DynamicMessage, Status>| {
         let text = match frame.and_then(|message| json(&message)) {
@@ -311,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_stands_for_messages() {
+    fn json_round_trips_through_protobuf_messages() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.PutRequest").unwrap();
         let put = messages(&kind, br#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#).unwrap();
@@ -321,7 +320,7 @@ mod tests {
         assert!(Gateway::new(Routes::default()).is_some(), "every path has its method");
     }
     #[test]
-    fn headers_that_etcds_gateway_passes_on_are_heard() {
+    fn supported_headers_are_forwarded_as_grpc_metadata() {
         let check = |name: &'static str, expected: &[&str]| {
             let headers = [(HeaderName::from_static(name), HeaderValue::from_static("x"))].into_iter().collect();
             assert_eq!(metadata(&headers).keys().map(HeaderName::as_str).collect::<Vec<_>>(), expected, "{name}");
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_has_nothing_to_say_ends_when_its_client_goes() {
+    async fn idle_stream_ends_when_client_disconnects() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
         let (call, said) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);

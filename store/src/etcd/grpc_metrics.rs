@@ -28,48 +28,48 @@ use crate::metrics::body::Counted;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// What is counted under a name beside this crate's own services.
+/// Methods outside this crate's services that also get their own labels.
 const BESIDE: [(&str, &str); 3] = [
     ("/grpc.health.v1.Health/Check", "unary"),
     ("/grpc.health.v1.Health/Watch", "server_stream"),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "bidi_stream"),
 ];
 
-/// The counters.
+/// The gRPC metrics of a member.
 pub(super) struct Meter {
-    /// What there is to call. Names that somebody made up must not fill the memory.
+    /// Known methods by path. The set is fixed, so that arbitrary client-supplied paths cannot exhaust memory.
     methods: HashMap<String, Arc<Method>>,
     unknown: Arc<Method>,
     started: Family<Labels, Counter>,
     handled: Family<Labels, Counter>,
-    /// How long calls take, where somebody wants to know: it costs a figure for each bound and method.
+    /// RPC latency. Optional, because it adds a series per bucket and method.
     durations: Option<Family<Labels, Histogram>>,
-    /// A call with one answer that takes longer is told to the log; zero is never.
+    /// Unary calls that take longer are logged; zero disables this.
     slow: Duration,
     received: Counter,
     sent: Counter,
     reads: Reads,
-    /// Who calls.
+    /// Request counts by client API version.
     pub(super) clients: Clients,
 }
 
-/// The counters of one method, found once and not at each call.
+/// The counters of one method, cached to avoid a lookup per call.
 #[derive(Debug)]
 struct Method {
     labels: Labels,
     is_unary: bool,
     started: Counter,
-    /// Of calls that ended well: nearly all.
+    /// Calls completed with `OK`, the common case.
     well: Counter,
-    /// Messages from clients, and to them. Where each call has one of them, they are the two above.
+    /// Messages received and sent. For unary methods, these alias `started` and `well`.
     received: Counter,
     sent: Counter,
     duration: OnceLock<Histogram>,
-    /// Whether it reads keys, and nothing else.
+    /// Whether the method is `KV.Range`.
     is_read: bool,
 }
 
-/// How long reads of keys took, without the time in which a quorum is asked whether they may be answered.
+/// Latency of range requests, excluding the wait for the read index.
 struct Reads {
     seconds: Family<[(&'static str, &'static str); 1], Durations>,
     well: Durations,
@@ -85,7 +85,7 @@ impl Reads {
     }
 }
 
-/// Tells the messages of all methods.
+/// Exports the message counters of all methods.
 #[derive(Debug)]
 struct Messages(Vec<Arc<Method>>);
 
@@ -106,18 +106,18 @@ impl Collector for Messages {
 }
 
 impl Method {
-    /// Whether a call took longer than it should. Streams take as long as somebody listens.
+    /// Whether a call exceeded `bound`. Streams are exempt, because they last as long as the client keeps them open.
     fn is_slow(&self, taken: Duration, bound: Duration) -> bool {
         !bound.is_zero() && taken > bound && self.is_unary
     }
 }
 
 impl Meter {
-    /// Nothing was called yet. `timed` measures how long calls take, too; those that take longer than `slow` are told.
+    /// `timed` enables the latency histograms. Unary calls that take longer than `slow` are logged.
     pub(super) fn new(timed: bool, slow: Duration) -> Self {
         let (started, handled) = (Family::<Labels, Counter>::default(), Family::<Labels, Counter>::default());
         let method = |kind: &str, service: &str, method: &str| {
-            // In the order of Go's pages, for those who look with grep.
+            // Same label order as the Go Prometheus client, for users who grep the output.
             let labels = vec![("grpc_method", method.into()), ("grpc_service", service.into()), ("grpc_type", kind.into())];
             let well = handled_labels(&labels, Code::Ok);
             let (started, well) = (started.get_or_create(&labels).clone(), handled.get_or_create(&well).clone());
@@ -138,7 +138,6 @@ impl Meter {
         Self { methods, unknown, started, handled, durations, slow, received, sent, reads, clients }
     }
 
-    /// Adds them to a registry.
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("grpc_server_started", "Number of RPCs started", self.started.clone());
         registry.register("grpc_server_handled", "Number of RPCs completed, by status code", self.handled.clone());
@@ -153,7 +152,7 @@ impl Meter {
         network.register("client_grpc_sent_bytes", "Total bytes sent to gRPC clients", self.sent.clone());
     }
 
-    /// A call begins.
+    /// Records the start of a call.
     pub(super) fn begin(self: &Arc<Self>, path: &str) -> Call {
         let method = self.method(path).clone();
         method.started.inc();
@@ -198,18 +197,17 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Whether it has one request and one answer.
     pub(super) fn is_unary(&self) -> bool {
         self.method.is_unary
     }
 
-    /// Counts what comes in.
+    /// Wraps a request body to count its bytes and messages.
     pub(super) fn request<B: HttpBody<Data = Bytes>>(&self, body: B) -> Counted<B> {
         let messages = (!self.method.is_unary).then(|| self.method.received.clone());
         Counted::new(body, self.meter.received.clone()).with_messages(messages)
     }
 
-    /// Counts what goes out, and how the call ends.
+    /// Wraps a response to count its bytes and messages and record its status.
     pub(super) fn response(self, response: Response<Body>) -> Response<Body> {
         let bytes = self.meter.sent.clone();
         let messages = (!self.method.is_unary).then(|| self.method.sent.clone());
@@ -218,29 +216,29 @@ impl Call {
         response.map(|body| Body::new(Answer { body: Counted::new(body, bytes).with_messages(messages), ending }))
     }
 
-    /// For whoever counts by himself.
+    /// Returns the completion guard, for callers that report sizes and status themselves.
     pub(super) fn ending(self) -> Ending {
         Ending { call: self, code: None, confirmed: None }
     }
 }
 
-/// Waits for a call's status; without one the client went away.
+/// Records a call's completion on drop. A call without a status counts as cancelled by the client.
 pub(super) struct Ending {
     call: Call,
     code: Option<Code>,
-    /// When a quorum had confirmed that it may be answered, if one was asked.
+    /// When a quorum confirmed the read index, for a linearizable read.
     confirmed: Option<Instant>,
 }
 
 impl Ending {
-    /// So many bytes were asked, and so many are the answer, or this is why there is none.
+    /// Completes the call with the request size and either the response size or the error code.
     pub(super) fn end(mut self, received: usize, answered: Result<usize, Code>) {
         self.call.meter.received.inc_by(received as u64);
         self.call.meter.sent.inc_by(answered.unwrap_or(0) as u64);
         self.code = Some(answered.err().unwrap_or(Code::Ok));
     }
 
-    /// A quorum was asked, and had confirmed it then.
+    /// Records when a quorum confirmed the read index.
     pub(super) fn confirmed(&mut self, when: Option<Instant>) {
         self.confirmed = when;
     }
@@ -277,7 +275,7 @@ impl Drop for Ending {
     }
 }
 
-/// A body that ends a call.
+/// A response body that records the call's status from its trailers.
 struct Answer {
     body: Counted<Body>,
     ending: Ending,
@@ -311,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_named_as_grpc_names_them() {
+    fn method_labels_follow_grpc_conventions() {
         let meter = Meter::new(false, Duration::ZERO);
         let text = |path: &str| meter.method(path).labels.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
         assert_eq!(text("/etcdserverpb.KV/Put"), "Put etcdserverpb.KV unary");
@@ -321,7 +319,7 @@ mod tests {
         assert_eq!(text("/made.up/Thing"), "unknown unknown unary");
     }
     #[test]
-    fn only_calls_with_one_answer_can_be_slow() {
+    fn only_unary_calls_are_reported_as_slow() {
         let meter = Meter::new(false, Duration::ZERO);
         let (long, bound) = (Duration::from_secs(1), Duration::from_millis(300));
         assert!(meter.method("/etcdserverpb.KV/Put").is_slow(long, bound));

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-/// What is checked, in etcd's names.
+/// The health checks, named as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     DataCorruption,
@@ -57,12 +57,13 @@ impl Check {
     }
 }
 
-/// Reads a key that nobody has to own. What a learner refuses its clients it can do all the same: one that follows is well.
+/// Reads a key that need not exist. Takes the read index directly, so that an up-to-date learner passes even though it rejects
+/// linearizable reads from clients.
 async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
     if !serializable {
         handle.read_index().await?;
     }
-    // A corrupt member still reads; the alarm is told apart.
+    // Corruption does not fail the read check; the alarm is reported separately.
     if handle.core.state.alarmed(pb::AlarmType::Corrupt) {
         return Ok(());
     }
@@ -70,7 +71,7 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
     handle.range(request).await.map(drop)
 }
 
-/// The outcome of checks, in etcd's lines.
+/// Returns whether all checks passed, and a report in etcd's format.
 pub(super) fn report(results: &[(Check, Result<(), String>)]) -> (bool, String) {
     let line = |(check, result): &(Check, Result<(), String>)| match result {
         Ok(()) => format!("[+]{} ok\n", check.name()),
@@ -79,7 +80,7 @@ pub(super) fn report(results: &[(Check, Result<(), String>)]) -> (bool, String) 
     (results.iter().all(|(_, result)| result.is_ok()), results.iter().map(line).collect())
 }
 
-/// Why `/health` is not true, if it is not.
+/// The reason why `/health` fails, if any.
 pub(super) async fn unhealthy(handle: &Handle, excluded: &BTreeSet<String>, serializable: bool) -> Option<String> {
     let name = |kind: i32| pb::AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
     let alarms = handle.core.state.alarms();
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_name_their_checks() {
+    fn paths_select_their_checks() {
         assert_eq!(Check::of("/livez"), Some(vec![Check::SerializableRead]));
         assert_eq!(Check::of("/readyz").map(|checks| checks.len()), Some(4));
         assert_eq!(Check::of("/readyz/non_learner"), Some(vec![Check::NonLearner]));
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_have_etcds_lines() {
+    fn report_uses_etcd_format() {
         let (healthy, text) = report(&[(Check::SerializableRead, Ok(())), (Check::DataCorruption, Err("x".to_owned()))]);
         assert!(!healthy);
         assert_eq!(text, "[+]serializable_read ok\n[-]data_corruption failed: x\n");

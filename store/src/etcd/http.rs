@@ -21,7 +21,6 @@ use super::status_metrics::StatusMetrics;
 use crate::metrics::requests::Counted;
 use crate::metrics::{always_zero, endpoints};
 
-/// The pages.
 pub(super) struct HttpEndpoints {
     services: Services,
     registry: Mutex<Registry>,
@@ -50,7 +49,7 @@ impl HttpEndpoints {
         &self.services
     }
 
-    /// Answers one request, and tells browsers whether the page that sends it may read the answer.
+    /// Handles one request and adds CORS headers if they are enabled.
     pub(super) async fn answer(&self, request: Request<Incoming>, serves: Serves) -> Response<Body> {
         let origins = self.services.handle.core.options.origins.as_deref();
         let Some(origins) = origins.filter(|_| matches!(serves, Serves::Everything | Serves::Http)) else {
@@ -58,7 +57,7 @@ impl HttpEndpoints {
         };
         let origin = cors::allowed(origins, request.headers());
         let mut answer = if request.method() == Method::OPTIONS {
-            // So a browser asks first whether it may send something else.
+            // CORS preflight request.
             Response::new(Body::empty())
         } else {
             self.respond(request, serves).await
@@ -90,7 +89,7 @@ impl HttpEndpoints {
         match path.as_str() {
             "/version" => self.version(),
             "/metrics" => self.metrics().await,
-            // Of what Go's programs tell there, what is no matter of their runtime.
+            // The part of Go's `expvar` output that is not specific to the Go runtime.
             "/debug/vars" => {
                 let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
                 page(StatusCode::OK, JSON, serde_json::json!({ "cmdline": words }).to_string())
@@ -159,7 +158,7 @@ impl HttpEndpoints {
     }
 }
 
-/// An answer with a text.
+/// Builds a text response with content type `kind`.
 pub(crate) fn page(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::new(bytes::Bytes::from(text))));
     *response.status_mut() = status;
@@ -169,7 +168,7 @@ pub(crate) fn page(status: StatusCode, kind: &'static str, text: String) -> Resp
     response
 }
 
-/// Names and values behind the question mark.
+/// The parameters of a URL query string.
 struct Query(Vec<(String, String)>);
 
 impl Query {
@@ -195,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_read() {
+    fn query_string_parses_flags_and_repeated_parameters() {
         let query = Query::parse("verbose&exclude=a&exclude=b&serializable=true");
         assert!(query.has("verbose"));
         assert_eq!(query.values("exclude").collect::<Vec<_>>(), ["a", "b"]);

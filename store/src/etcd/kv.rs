@@ -11,9 +11,9 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use crate::kv::Kv;
 
-/// Keys in one part of a streamed range.
+/// Number of keys per chunk of a streamed range.
 const PART_KEYS: usize = 1000;
-/// Parts that wait for a client.
+/// Maximum number of chunks queued for a client.
 const PARTS_WAITING_MAX: usize = 4;
 
 #[tonic::async_trait]
@@ -24,7 +24,7 @@ impl pb::kv_server::Kv for Services {
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
-    /// One range in parts: keys first, and what is said of all of them with the last part.
+    /// Streams a range in chunks. Only the last chunk carries the header, `count` and `more`.
     async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
         let found = self.of(&request).await?.range(request.into_inner()).await?;
         let (sender, parts) = mpsc::channel(PARTS_WAITING_MAX);
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_together_are_the_range() {
+    fn range_chunks_cover_all_keys_and_last_has_metadata() {
         let kv = kontiki_proto::mvccpb::KeyValue::default();
         for keys in [0, 1, PART_KEYS, PART_KEYS + 1, 3 * PART_KEYS] {
             let whole = pb::RangeResponse { kvs: vec![kv.clone(); keys], count: 9, more: true, header: Some(Default::default()) };

@@ -26,7 +26,7 @@ use crate::state::shared::Encoded;
 
 const ENCODING: &str = "grpc-encoding";
 
-/// One of them.
+/// The calls that have a fast path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FastPath {
     Range,
@@ -34,11 +34,11 @@ pub(super) enum FastPath {
     Txn,
 }
 
-/// What tonic has to answer.
+/// A request that must fall back to tonic.
 pub(super) type Unusual = (http::Request<Body>, Call);
 
 impl FastPath {
-    /// Of a request.
+    /// The fast path for a request, if it has one.
     pub(super) fn of<B>(request: &http::Request<B>) -> Option<Self> {
         let frequent = match request.uri().path() {
             "/etcdserverpb.KV/Range" => Self::Range,
@@ -49,7 +49,7 @@ impl FastPath {
         (!request.headers().contains_key(ENCODING)).then_some(frequent)
     }
 
-    /// Answers a request whose message has at most so many bytes.
+    /// Handles a request whose message is at most `bytes_max` bytes.
     pub(super) async fn answer(
         self,
         services: Services,
@@ -77,7 +77,7 @@ impl FastPath {
     }
 }
 
-/// A message behind room for its head.
+/// Encodes a message after space reserved for its gRPC frame header.
 fn framed(message: &impl Message) -> Encoded {
     let mut bytes = Vec::with_capacity(HEAD_BYTES + message.encoded_len());
     bytes.put_bytes(0, HEAD_BYTES);
@@ -85,7 +85,7 @@ fn framed(message: &impl Message) -> Encoded {
     vec![bytes].into()
 }
 
-/// An answer, and when a quorum had confirmed that it may be given, if one was asked.
+/// A response and, for a linearizable read, when a quorum confirmed the read index.
 type Answer = (Encoded, Option<std::time::Instant>);
 
 async fn one<M, F>(
@@ -113,7 +113,7 @@ where
     Ok(answer.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
 }
 
-/// The only message of a body and the bytes that came, or the body as it was if that is unusual.
+/// Returns a body's only message and the number of bytes received. For any other body, returns it reassembled for the fallback.
 async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
     let (mut pieces, mut received) = (Vec::new(), 0);
     while received <= HEAD_BYTES + bytes_max
@@ -124,7 +124,7 @@ async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Res
                 received += data.len();
                 pieces.push(data);
             }
-            // Trailers of a request say nothing.
+            // Request trailers are ignored.
             Ok(Err(_)) => {}
             Err(error) => return Err(again(pieces, Some(Status::from_error(Box::new(error))), body)),
         }
@@ -139,7 +139,7 @@ async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Res
     Err(again(vec![whole], None, body))
 }
 
-/// A body of which something was read already.
+/// Reassembles a partially consumed body.
 fn again(read: Vec<Bytes>, error: Option<Status>, rest: Incoming) -> Body {
     let read = read.into_iter().map(Ok).chain(error.map(Err));
     let rest = rest.into_data_stream().map(|data| data.map_err(|error| Status::from_error(Box::new(error))));

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::{Credentials, Services};
 use crate::kv::Kv;
 
-/// Answers to keep-alives that wait for a client.
+/// Maximum number of keep-alive responses queued for a client.
 const ANSWERS_MAX: usize = 16;
 
 #[tonic::async_trait]
@@ -49,7 +49,7 @@ impl pb::lease_server::Lease for Services {
                     Err(error) if error.code() != Code::Cancelled => return services.handle.served().failed("lease-keepalive"),
                     _ => return,
                 };
-                // With each renewal, which is also a sign of life of the token.
+                // Authenticate each renewal, which also refreshes the token's TTL.
                 let renewed = async { services.of_shown(&shown).await?.lease_keep_alive(request.id).await };
                 let answer = tokio::select! {
                     answer = renewed => answer.map_err(Status::from),

@@ -16,13 +16,13 @@ impl Lock for Services {
         let LockRequest { name, lease } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
         let Taken { place, was_first, header, .. } = queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
-        // Whoever holds it does not wait: it would lose the lock with a call that fails.
+        // The current holder skips the wait, because a failed wait would release its lock.
         if was_first {
             return Ok(Response::new(LockResponse { header, key: place.key }));
         }
         let waiting = Waiting::new(&store, &place);
         queue::wait(&store, &name, &place).await?;
-        // The lease may have ended meanwhile, and the place with it.
+        // The lease may have expired during the wait, deleting the queue entry.
         let held = store.range(pb::RangeRequest { key: place.key.clone(), ..Default::default() }).await?;
         if held.kvs.is_empty() {
             return Err(Status::unknown("mutex: session is expired"));

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::metrics::requests::Counted;
 
-/// How clients ask for the health of all services.
+/// The service name for the server's overall status in the gRPC health protocol.
 const ALL_SERVICES: &str = "";
 
 #[tonic::async_trait]
@@ -42,13 +42,13 @@ impl pb::maintenance_server::Maintenance for Services {
             health.set_service_status(ALL_SERVICES, ServingStatus::Serving).await;
             done
         };
-        // Whoever asked may go away, and the others are to come back all the same.
+        // Spawned, so that the health status is restored even if the caller disconnects.
         tokio::spawn(defragment).await.map_err(|_| Error::Stopped)??;
         tracing::info!("finished defragmenting directory");
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
 
-    /// etcd hashes its file; here it is what can be read at the last revision.
+    /// etcd hashes its database file; this store hashes the data that is readable at the latest revision.
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.hash_all().await?))
     }
@@ -72,7 +72,7 @@ impl pb::maintenance_server::Maintenance for Services {
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 
-    /// This store serves no older version of etcd's API to which a cluster could go back.
+    /// Always fails: this store serves no older etcd API version to downgrade to.
     async fn downgrade(&self, request: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
         self.of(&request).await?.admin()?;
         let request = request.into_inner();
@@ -94,7 +94,7 @@ impl Services {
     }
 }
 
-/// MAJOR.MINOR, and perhaps a patch.
+/// Whether `text` is MAJOR.MINOR or MAJOR.MINOR.PATCH.
 fn is_version(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     (2..=3).contains(&parts.len()) && parts.iter().all(|part| part.parse::<u32>().is_ok())
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_numbers_with_dots() {
+    fn version_must_have_two_or_three_numeric_components() {
         for (text, expected) in [("3.5", true), ("3.5.0", true), ("3", false), ("x.y", false), ("", false)] {
             assert_eq!(is_version(text), expected, "{text}");
         }

@@ -42,22 +42,22 @@ use crate::service::Handle;
 pub(crate) use self::http::page;
 pub(crate) use self::serve::{Listener, Serves, serve};
 
-/// The services' shared part.
+/// State shared by all services.
 #[derive(Clone)]
 struct Services {
     handle: Handle,
-    /// What clients hear that ask gRPC's own way whether they are served.
+    /// Sets the status that the gRPC health service reports.
     health: HealthReporter,
 }
 
-/// The common name in the certificate that a client showed.
+/// The common name in a client's certificate.
 #[derive(Clone)]
 struct CommonName(Arc<str>);
 
-/// Where clients put their token: the name of gRPC's metadata, and that of HTTP's header.
+/// Metadata keys that may carry the token: the gRPC one and the HTTP one.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
-/// What a request shows of who makes it. Whose token it is may change while a stream lasts.
+/// A request's unverified credentials. A token's validity may change during a stream.
 #[derive(Clone)]
 struct Credentials {
     token: Option<String>,
@@ -75,7 +75,7 @@ impl Credentials {
 }
 
 impl Services {
-    /// The member, on behalf of whoever makes a request.
+    /// A handle that acts on behalf of the request's caller.
     fn of<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Handle, Error>> + Send + use<'a, T> {
         let shown = Credentials::of(request);
         async move { self.of_shown(&shown).await }
@@ -85,7 +85,7 @@ impl Services {
         Ok(self.handle.on_behalf_of(self.caller(shown).await?))
     }
 
-    /// Who shows this.
+    /// Authenticates the credentials.
     async fn caller(&self, shown: &Credentials) -> Result<Caller, Error> {
         let state = &self.handle.core.state;
         let named = |name: &CommonName| Caller::User { name: name.0.clone(), revision: None };
@@ -96,7 +96,7 @@ impl Services {
             false => Err(Error::AuthNotEnabled),
         };
         let mut known = read();
-        // Users, and what stands for them, may have been made through another member a moment ago.
+        // Auth may have just been enabled, or the token just issued, through another member.
         let is_behind = match known {
             Err(Error::AuthNotEnabled) => self.is_behind(token),
             Err(Error::InvalidAuthToken) => true,
@@ -108,11 +108,11 @@ impl Services {
         if known == Err(Error::AuthNotEnabled) { by_certificate() } else { known }
     }
 
-    /// Whether there may be users by now, though this member knows of none: a token shows how much was applied where it was made.
-    /// Clients go on showing theirs long after nobody wants to see them.
+    /// Whether auth may have been enabled by an entry that this member has not applied yet, based on the issuer's position
+    /// recorded in the token. A token alone is no evidence: clients keep sending theirs after auth is disabled.
     fn is_behind(&self, token: &str) -> bool {
         let state = &self.handle.core.state;
-        // In this order: what an entry changed is known before it counts as applied.
+        // Read the applied index first: an entry's changes become visible before the index advances.
         let applied = *state.applied_index().borrow();
         let auth = state.auth();
         auth.enabled || state.tokens().is_ahead(token, applied, auth.revision)

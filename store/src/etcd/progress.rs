@@ -7,60 +7,61 @@
 
 use std::collections::BTreeMap;
 
-/// How far one watch has come.
+/// The progress of one watch.
 #[derive(Debug)]
 struct Reach {
     /// Everything up to this revision has entered the stream.
     position: i64,
-    /// The last revision that the watch was told, by an event or by a notification.
+    /// The last revision sent to the watch, in an event or a progress notification.
     told: i64,
 }
 
-/// How far the watches of one stream have come.
+/// The progress of all watches on one stream.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     watches: BTreeMap<i64, Reach>,
-    /// The store's revision when the client asked, while it waits for an answer.
+    /// The store's revision at the time of the pending progress request, if any.
     asked: Option<i64>,
 }
 
 impl Progress {
-    /// A watch begins that has nothing to hear up to `position`. Its client may have heard of that much from another member, and
-    /// would go back if it were told less.
+    /// Registers a watch that starts after `position`. Its client may have received that revision from another member, so
+    /// reporting a lower one would move it backwards.
     pub(super) fn begin(&mut self, id: i64, position: i64) {
         self.watches.insert(id, Reach { position, told: position });
     }
 
-    /// A watch has ended.
+    /// Unregisters a watch.
     pub(super) fn end(&mut self, id: i64) {
         self.watches.remove(&id);
     }
 
-    /// A watch is about to hear of revisions up to this one.
+    /// Records that revisions up to `revision` are being sent to a watch.
     pub(super) fn tell(&mut self, id: i64, revision: i64) {
         if let Some(reach) = self.watches.get_mut(&id) {
             reach.told = reach.told.max(revision);
         }
     }
 
-    /// A watch has nothing more to hear up to this revision.
+    /// Records that a watch has no undelivered events up to `revision`.
     pub(super) fn reach(&mut self, id: i64, revision: i64) {
         if let Some(reach) = self.watches.get_mut(&id) {
             reach.position = reach.position.max(revision);
         }
     }
 
-    /// The client asks how far all of its watches have come, and means what is there now: `current`.
+    /// Records a progress request made at store revision `current`.
     pub(super) fn ask(&mut self, current: i64) {
         self.asked.get_or_insert(current);
     }
 
-    /// Whether the client waits for an answer.
+    /// Whether a progress request is pending.
     pub(super) fn is_asked(&self) -> bool {
         self.asked.is_some()
     }
 
-    /// The answer, once there is one. `current` is the store's revision, beyond which nothing is told.
+    /// The revision to report for the pending request, once the watches have caught up. Never exceeds the store's revision,
+    /// `current`.
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {
         let asked = self.asked?;
         let slowest = self.watches.values().map(|reach| reach.position).min().map_or(current, |slowest| slowest.min(current));
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_never_lies_before_an_event_already_sent() {
+    fn progress_is_never_below_an_event_already_sent() {
         let mut progress = asked(10);
         progress.begin(1, 10);
         progress.begin(2, 10);
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_begins_in_the_past_does_not_turn_progress_back() {
+    fn watch_from_past_revision_does_not_regress_progress() {
         let mut progress = asked(50);
         progress.begin(1, 50);
         assert_eq!(progress.answer(50), Some(50));
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_waits_for_the_rest_of_a_response_in_parts() {
+    fn progress_waits_for_remaining_fragments() {
         let mut progress = asked(7);
         progress.begin(1, 7);
         progress.tell(1, 9);
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_is_ahead_of_its_member_is_not_turned_back() {
+    fn progress_waits_until_member_reaches_watch_start() {
         let mut progress = asked(50);
         progress.begin(1, 99);
         assert_eq!([50, 98, 99].map(|current| progress.answer(current)), [None, None, Some(99)]);

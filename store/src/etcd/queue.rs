@@ -17,14 +17,14 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-/// Seconds that the lease of a client lives which brought none of its own: those of etcd's sessions.
+/// TTL of the lease granted to a client that supplies none; the default of etcd's sessions.
 const SESSION_SECONDS: i64 = 60;
 
-/// A place in a queue.
+/// An entry in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) key: Bytes,
-    /// The revision at which it was taken.
+    /// The key's create revision, which orders the queue.
     pub(super) revision: i64,
     pub(super) lease: i64,
 }
@@ -36,7 +36,7 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
     prefix.freeze()
 }
 
-/// The end of the keys that begin with `prefix`, which ends in a slash.
+/// The `range_end` for `prefix`, which must end in a slash.
 fn end(prefix: &Bytes) -> Bytes {
     let mut end = BytesMut::from(prefix.as_ref());
     if let Some(last) = end.last_mut() {
@@ -45,7 +45,7 @@ fn end(prefix: &Bytes) -> Bytes {
     end.freeze()
 }
 
-/// The lease of a client, or a new one.
+/// Returns the client's lease, or grants a new one if `given` is 0.
 pub(super) async fn lease(store: &Handle, given: i64) -> Result<i64, Error> {
     if given != 0 {
         return Ok(given);
@@ -53,17 +53,17 @@ pub(super) async fn lease(store: &Handle, given: i64) -> Result<i64, Error> {
     Ok(store.lease_grant(pb::LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 }).await?.id)
 }
 
-/// A place, as it was when it was asked for.
+/// The result of joining a queue.
 pub(super) struct Taken {
     pub(super) place: Place,
-    /// What the key held, if the lease had its place already.
+    /// The existing key-value pair, if the lease already had an entry.
     pub(super) before: Option<KeyValue>,
-    /// Whether it had, and was the first.
+    /// Whether the entry already existed and was first.
     pub(super) was_first: bool,
     pub(super) header: Option<pb::ResponseHeader>,
 }
 
-/// Takes the place of a lease in a queue, or finds the one that it has.
+/// Adds an entry for a lease to a queue, or finds its existing entry.
 pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) -> Result<Taken, Error> {
     let mut key = BytesMut::from(prefix(name).as_ref());
     key.put_slice(format!("{lease:x}").as_bytes());
@@ -88,7 +88,7 @@ pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) 
     Ok(Taken { place: Place { key, revision, lease }, before, was_first, header: answer.header })
 }
 
-/// Waits until nobody stands before a place.
+/// Waits until no earlier entry remains.
 pub(super) async fn wait(store: &Handle, name: &[u8], place: &Place) -> Result<(), Error> {
     let prefix = prefix(name);
     loop {
@@ -109,7 +109,8 @@ pub(super) async fn wait(store: &Handle, name: &[u8], place: &Place) -> Result<(
     }
 }
 
-/// Waits until a key is deleted, from a revision on. It also ends when history was compacted meanwhile: look again.
+/// Waits until a key is deleted at or after revision `from`. Also returns if that revision was compacted, so the caller must
+/// check again.
 async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
     let request =
         pb::WatchCreateRequest { key, start_revision: from, filters: vec![FilterType::Noput.into()], ..Default::default() };
@@ -122,7 +123,7 @@ async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
     }
 }
 
-/// The first of a queue.
+/// The first entry of a queue.
 pub(super) async fn first(store: &Handle, name: &[u8]) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
     let found = store.range(first_of(name)).await?;
     Ok((found.kvs.into_iter().next(), found.header))
@@ -140,8 +141,8 @@ fn first_of(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// Waits for the first who stands in a queue that was empty, and tells it as of that moment. Nobody where history was compacted
-/// meanwhile: look again.
+/// Waits for the first entry of an empty queue and returns it with the revision of its creation. Returns `None` if `from` was
+/// compacted, in which case the caller must retry.
 pub(super) async fn filled(
     store: &impl Kv,
     name: &[u8],
@@ -163,7 +164,7 @@ pub(super) async fn filled(
     }
 }
 
-/// Does something as long as a place is still held; tells whether it was.
+/// Executes `request` only if the entry still exists, and returns whether it did.
 pub(super) async fn while_held(
     store: &Handle,
     key: &Bytes,
@@ -175,7 +176,7 @@ pub(super) async fn while_held(
     Ok((answer.succeeded, answer.header))
 }
 
-/// Gives a place up.
+/// Removes an entry from its queue.
 pub(super) async fn leave(store: &Handle, key: &Bytes, revision: i64) -> Result<Option<pb::ResponseHeader>, Error> {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     let (_, header) = while_held(store, key, revision, pb::request_op::Request::RequestDeleteRange(delete)).await?;
@@ -196,7 +197,7 @@ fn operation(request: pb::request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// Gives a place up if its owner goes away while it waits.
+/// A guard that removes the entry if the call is cancelled or fails while waiting.
 pub(super) struct Waiting {
     store: Handle,
     place: Option<Place>,
@@ -207,7 +208,7 @@ impl Waiting {
         Self { store: store.clone(), place: Some(place.clone()) }
     }
 
-    /// The place is the owner's now.
+    /// Disarms the guard once the entry is first.
     pub(super) fn arrived(mut self) {
         self.place = None;
     }
@@ -216,7 +217,7 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let Some(place) = self.place.take() else { return };
-        // Where there is no runtime any more, and should this fail, the place ends with its lease.
+        // Without a runtime, or if the delete fails, the entry expires with its lease.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let store = self.store.clone();
         runtime.spawn(async move { leave(&store, &place.key, place.revision).await.map(drop) });
@@ -230,14 +231,14 @@ mod tests {
     use crate::memory::MemoryStore;
 
     #[test]
-    fn a_queue_is_the_keys_below_its_name() {
+    fn queue_key_range_is_name_with_slash_prefix() {
         let prefix = prefix(b"jobs");
         assert_eq!(prefix, "jobs/");
         assert_eq!(end(&prefix), "jobs0");
     }
 
     #[tokio::test]
-    async fn the_first_in_an_empty_queue_is_told_though_it_is_gone_by_now() {
+    async fn first_entry_is_returned_even_if_already_deleted() {
         let store = MemoryStore::new();
         let put = |value: &'static str| pb::PutRequest { key: "chair/7".into(), value: value.into(), ..Default::default() };
         let begun = store.put(put("one")).await.unwrap().header.unwrap().revision;

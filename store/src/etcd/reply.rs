@@ -15,27 +15,26 @@ use tonic::body::Body;
 use crate::buffer_pool;
 use crate::state::shared::{Encoded, Shared};
 
-/// Bytes before each message: whether it is compressed, and its length.
+/// Size of the gRPC frame header: a compression flag and the message length.
 pub(super) const HEAD_BYTES: usize = 5;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS: &str = "grpc-status";
 
-/// A body.
 pub(super) enum Reply {
-    /// What is left of it, and then that all went well.
+    /// A single message, followed by trailers with status `OK`.
     Message(Left),
-    /// Anything else.
+    /// Any other body.
     Other(Body),
 }
 
-/// What is left of a message.
+/// The unsent part of a message.
 #[derive(Default)]
 pub(super) struct Left {
-    /// Its own pieces, the last one first.
+    /// Chunks that belong only to this response, in reverse order.
     own: Vec<Bytes>,
-    /// Those that it has in common with others, and how many of them were sent.
+    /// Chunks shared with other responses, and the number already sent.
     shared: Option<(Arc<Shared>, usize)>,
-    /// Whether it was said that all went well.
+    /// Whether the trailers have been sent.
     ended: bool,
 }
 
@@ -50,7 +49,7 @@ impl Left {
 }
 
 impl Reply {
-    /// A message, which begins with room for its head.
+    /// Builds a unary response. `message` must start with space reserved for the frame header.
     pub(super) fn message(message: Encoded) -> Response<Self> {
         let length = message.bytes().saturating_sub(HEAD_BYTES);
         let Encoded { mut own, shared } = message;
@@ -64,7 +63,7 @@ impl Reply {
     }
 }
 
-/// Adds a message with its head; `rest` is what is encoded of it already.
+/// Appends a framed message. `rest` holds additional fields that are already encoded.
 pub(super) fn put_message(message: &impl Message, rest: &[u8], into: &mut Vec<u8>) {
     let length = message.encoded_len() + rest.len();
     buffer_pool::reserve(into, HEAD_BYTES + length);
@@ -74,7 +73,7 @@ pub(super) fn put_message(message: &impl Message, rest: &[u8], into: &mut Vec<u8
     into.put_slice(rest);
 }
 
-/// Messages of a stream, many in a piece, and at last why it ended.
+/// A streaming body: chunks of one or more messages, followed by the status.
 pub(super) struct Stream {
     pieces: mpsc::Receiver<Result<Bytes, Status>>,
     ended: bool,
@@ -110,7 +109,7 @@ impl HttpBody for Stream {
     }
 }
 
-/// What stands behind the messages of a call that went well.
+/// The trailers of a successful call.
 pub(super) fn success() -> HeaderMap {
     HeaderMap::from_iter([(http::HeaderName::from_static(STATUS), HeaderValue::from_static("0"))])
 }

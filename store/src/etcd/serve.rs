@@ -34,29 +34,29 @@ use crate::limits::{CLIENT_ANSWER_BYTES_MAX, CLIENT_HEADERS_TIMEOUT};
 use crate::service::{Handle, Options};
 use crate::tls::{self, Connection};
 
-/// What a listener serves.
+/// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Serves {
     /// gRPC and HTTP.
     Everything,
-    /// gRPC alone.
+    /// gRPC only.
     Grpc,
-    /// HTTP alone.
+    /// HTTP only.
     Http,
-    /// Metrics and health alone.
+    /// Metrics and health only.
     Metrics,
 }
 
-/// A socket that clients reach.
+/// A client-facing socket.
 pub(crate) struct Listener {
     pub(crate) socket: crate::socket::Listener,
     pub(crate) tls: bool,
-    /// Whether clients without TLS are served; with `tls` both are.
+    /// Whether plaintext clients are served. If `tls` is also set, both kinds are.
     pub(crate) clear: bool,
     pub(crate) serves: Serves,
 }
 
-/// What learners answer too.
+/// Path prefixes of the RPCs that learners serve.
 const FOR_LEARNERS: [&str; 5] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
@@ -64,15 +64,15 @@ const FOR_LEARNERS: [&str; 5] = [
     "/grpc.health.",
     "/grpc.reflection.",
 ];
-/// Metadata of clients that would rather hear at once that nobody leads.
+/// Metadata key that makes a call fail fast if there is no leader.
 const REQUIRE_LEADER: &str = "hasleader";
-/// How tonic begins to say that a message is larger than it takes.
+/// Prefix of tonic's error message for an oversized message.
 const TOO_LARGE: &str = "Error, decoded message length too large";
 
 /// Serves clients until the member stops.
 pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Arc<rustls::ServerConfig>>) {
     let stop = handle.core.stop.clone();
-    // As with etcd, a member that serves says so, with a leader or without: a client that minds asks for one.
+    // As in etcd, the status is `SERVING` with or without a leader. Clients that need one set `hasleader`.
     let (health, health_service) = tonic_health::server::health_reporter();
     let services = Services { handle: handle.clone(), health };
     let (keys, routes, request_bytes_max) = (keys(&services), routes(&services, health_service), largest_request(&services));
@@ -88,7 +88,7 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<Ar
     }
 }
 
-/// Keys and values by themselves.
+/// The KV service without the router.
 type Keys = KvServer<Services>;
 
 fn keys(services: &Services) -> Keys {
@@ -97,7 +97,7 @@ fn keys(services: &Services) -> Keys {
         .max_encoding_message_size(CLIENT_ANSWER_BYTES_MAX)
 }
 
-/// Room for what surrounds the values of a request.
+/// Maximum gRPC message size: the request limit plus an allowance for overhead.
 fn largest_request(services: &Services) -> usize {
     services.handle.core.options.request_bytes_max + 512 * 1024
 }
@@ -127,7 +127,7 @@ where
 }
 
 async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::ServerConfig>>, stop: CancellationToken) {
-    // As with etcd, clients wait in the port's queue until the member is ready: what it would answer before may be old.
+    // As in etcd, connections wait in the listen backlog until the member is ready, because earlier responses could be stale.
     if listener.serves != Serves::Metrics && front.pages.services().handle.ready().await.is_err() {
         return;
     }
@@ -151,7 +151,7 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
     let name_users = front.pages.services().handle.core.options.certificates_name_users;
     let (mut incoming, accepting) = tls::accept(callers, listener.socket, config, stop.clone());
     front.pages.services().handle.core.listeners.spawn(accepting);
-    // Handshakes that are under way would keep it waiting.
+    // Without explicit cancellation, pending handshakes would delay shutdown.
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {
         let mut front = front.clone();
         front.name = connection.common_name().filter(|_| name_users).map(CommonName);
@@ -159,13 +159,13 @@ async fn accept(front: Front, listener: Listener, config: Option<Arc<rustls::Ser
     }
 }
 
-/// What HTTP is spoken, by connections that leave their calls there.
+/// Configures HTTP/1 and HTTP/2 for a connection that spawns its calls on `calls`.
 fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
     let mut builder = Builder::new(calls.clone());
     builder
         .http2()
         .timer(TokioTimer::new())
-        // Servers in Go say no date to clients of gRPC.
+        // Go gRPC servers send no `Date` header.
         .auto_date_header(false)
         .max_concurrent_streams(options.concurrent_streams_max)
         .initial_stream_window_size(1 << 20)
@@ -184,23 +184,23 @@ async fn converse(connection: Connection, front: Front, stop: CancellationToken)
     let serving = builder.serve_connection(TokioIo::new(gathering.clone()), front);
     tokio::select! {
         biased;
-        // Whoever goes away need not say so.
+        // Connection errors are ignored: clients may disconnect abruptly.
         () = ConnectionTask::new(serving, gathering, calls) => {}
         () = stop.cancelled() => {}
     }
 }
 
-/// Looks at each request and leads it on.
+/// Admits, counts and routes the requests of a connection.
 #[derive(Clone)]
 struct Front {
     serves: Serves,
-    /// Answers what is unusual about keys.
+    /// Fallback for KV requests that the fast path does not handle.
     keys: Keys,
     request_bytes_max: usize,
     routes: Routes,
     pages: Arc<HttpEndpoints>,
     meter: Arc<Meter>,
-    /// Who is at the other end of a connection: mostly one client.
+    /// Cached counters for the client's API version, which rarely changes within a connection.
     client: OnceLock<Arc<Client>>,
     name: Option<CommonName>,
 }
@@ -246,14 +246,14 @@ impl hyper::service::Service<Request<Incoming>> for Front {
     }
 }
 
-/// In the words of Go's programs, which end the line.
+/// Logs the `:authority` header in a line that ends like Go's HTTP/2 debug output.
 fn tell_authority(uri: &::http::Uri) {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    // Nobody may read it.
+    // Standard error may be closed.
     drop(writeln!(std::io::stderr(), "http2: decoded hpack field header field \":authority\" = {authority:?}"));
 }
 
-/// gRPC's own refusal of a message that is too large, under the code and with the words of the servers that clients know.
+/// Rewrites tonic's oversized-message error to the code and text of grpc-go, which clients expect.
 fn as_go_says(answer: Response<Body>) -> Response<Body> {
     let too_large = |status: &tonic::Status| status.code() == Code::OutOfRange && status.message().starts_with(TOO_LARGE);
     let Some(status) = tonic::Status::from_header_map(answer.headers()).filter(too_large) else { return answer };
@@ -264,7 +264,7 @@ fn as_go_says(answer: Response<Body>) -> Response<Body> {
 }
 
 impl Front {
-    /// Counts a request for whoever sends it.
+    /// Counts a request under its client API version.
     fn count(&self, headers: &::http::HeaderMap, is_unary: bool) {
         let client = self.client.get_or_init(|| self.meter.clients.of(headers));
         if client.sends(headers) {
@@ -275,13 +275,13 @@ impl Front {
     }
 }
 
-/// What learners and members without a leader do not answer.
+/// Rejects RPCs that a learner does not serve, and requests that require a leader while there is none.
 pub(super) fn admit<B>(handle: &Handle, request: &Request<B>) -> Result<(), Error> {
     let path = request.uri().path();
     if handle.is_learner() && !FOR_LEARNERS.iter().any(|allowed| path.starts_with(allowed)) {
         return Err(Error::NotSupportedForLearner);
     }
     let wants_leader = request.headers().get(REQUIRE_LEADER).is_some_and(|value| value == "true");
-    // Consensus goes on naming a leader from which this member is cut off.
+    // Use `leadership`, because Raft keeps reporting a leader from which this member is partitioned.
     if wants_leader && handle.core.leadership.borrow().leader_id.is_none() { Err(Error::NoLeader) } else { Ok(()) }
 }

@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 
 use crate::service::{Handle, Options, membership};
 
-/// Looks at a member whenever somebody asks.
+/// Collects a member's status on each scrape.
 pub(super) struct StatusMetrics(pub(super) Handle);
 
 impl std::fmt::Debug for StatusMetrics {
@@ -20,10 +20,10 @@ impl std::fmt::Debug for StatusMetrics {
     }
 }
 
-/// Labels and the value that goes with them.
+/// A sample: labels and value.
 type Labelled<const N: usize> = ([(&'static str, String); N], i64);
 
-/// A gauge with labels; one without any value is left out.
+/// Encodes a labelled gauge, omitting it if it has no samples.
 fn family<const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -38,7 +38,7 @@ fn family<const N: usize>(
     values.try_for_each(|(labels, value)| ConstGauge::new(value).encode(family.encode_family(&labels)?))
 }
 
-/// Etcd's feature gates, the stage of each, and whether what it is about is done here.
+/// etcd's feature gates, with each one's stage and whether the equivalent behaviour is enabled in this store.
 fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
     [
         ("AllAlpha", "ALPHA", false),
@@ -49,7 +49,7 @@ fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
         ("LeaseCheckpointPersist", "ALPHA", true),
         ("SetMemberLocalAddr", "ALPHA", options.peer_address.is_some()),
         ("StopGRPCServiceOnDefrag", "ALPHA", options.leaves_to_defragment),
-        // A write that only compares copies nothing.
+        // The comparisons of a write transaction copy no read buffer.
         ("TxnModeWriteWithSharedBuffer", "BETA", true),
     ]
 }
@@ -68,7 +68,7 @@ impl Collector for StatusMetrics {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
-        // As etcd shows it: without the last number, which says nothing of what is served.
+        // As in etcd, omit the patch version, which does not affect the API.
         let cluster = core.state.cluster_version().version;
         let cluster = cluster.rsplit_once('.').map_or("", |(line, _)| line).to_owned();
         for (name, help, label, value) in [
@@ -100,7 +100,7 @@ impl Collector for StatusMetrics {
 }
 
 impl StatusMetrics {
-    /// Who is a member, and who is there.
+    /// Encodes the gauges of known and reachable peers.
     fn peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let core = &self.0.core;
         let peer = |(remote, is_so): (u64, bool)| {

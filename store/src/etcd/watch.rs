@@ -35,19 +35,18 @@ use crate::service::Handle;
 use crate::watch::parking::Parked;
 use crate::watch::{History, Position};
 
-/// A stream that requires a leader ends after so many election timeouts without one.
+/// A stream that requires a leader ends after this many election timeouts without one.
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;
-/// The watch that answers about all of them.
+/// The watch ID of responses that are not addressed to a single watch.
 const ALL: i64 = -1;
-/// Time between notes of progress where none is given, and the least: etcd's.
+/// Default and minimum interval between progress notifications, as in etcd.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The service.
 #[derive(Clone)]
 pub(super) struct WatchServer {
     pub(super) services: Services,
-    /// Bytes that a request has at most, and so a fragment.
+    /// Maximum request size, which is also the maximum fragment size.
     pub(super) bytes_max: usize,
 }
 
@@ -104,7 +103,7 @@ impl WatchServer {
     }
 }
 
-/// Whether a stream is to end when the leader is lost.
+/// Detects leader loss for streams that require a leader.
 pub(super) struct Leader {
     required: bool,
     known: tokio::sync::watch::Receiver<crate::kv::Leadership>,
@@ -112,19 +111,19 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// As a request's metadata says.
+    /// Reads the `hasleader` metadata of a request.
     pub(super) fn of<T>(request: &Request<T>, handle: &Handle) -> Self {
         let required = request.metadata().get("hasleader").is_some_and(|value| value == "true");
         Self { required, known: handle.leadership(), patience: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER }
     }
 
-    /// Waits until nobody led for too long; for ever, if that does not matter.
+    /// Completes once there has been no leader for too long. Never completes if the stream does not require a leader.
     pub(super) async fn lost(&self) -> Error {
         let mut known = self.known.clone();
         loop {
             let gone = self.required && known.wait_for(|known| known.leader_id.is_none()).await.is_ok();
             if !gone {
-                // Whoever does not ask for a leader ends with the member.
+                // A stream that does not require a leader lasts until the member stops.
                 std::future::pending::<()>().await;
             }
             if tokio::time::timeout(self.patience, known.wait_for(|known| known.leader_id.is_some())).await.is_err() {
@@ -134,7 +133,7 @@ impl Leader {
     }
 }
 
-/// Waits for a revision; returns the last one there is.
+/// Waits until the store reaches `wanted` and returns the current revision.
 async fn at_least(revision: &mut tokio::sync::watch::Receiver<i64>, wanted: i64) -> Option<i64> {
     revision.wait_for(|current| *current >= wanted).await.ok().map(|current| *current)
 }
@@ -143,11 +142,11 @@ async fn at_least(revision: &mut tokio::sync::watch::Receiver<i64>, wanted: i64)
 struct Watching {
     position: Position,
     _counted: Counted,
-    /// Among those that keep up, or those that are behind.
+    /// Counts the watch in the gauge of either synced or slow watches.
     _pace: Counted,
-    /// It wants to know how far it has come, where there are no events too.
+    /// Whether the client requested periodic progress notifications.
     notify: bool,
-    /// It wants large responses in fragments.
+    /// Whether the client allows large responses to be fragmented.
     fragment: bool,
     last_told: Instant,
 }
@@ -155,19 +154,19 @@ struct Watching {
 /// One stream.
 struct Session {
     services: Services,
-    /// Who the client is. It is looked at with each watch: a token may have ended since the last one.
+    /// The client's credentials, verified for each new watch because the token may have expired.
     shown: Credentials,
     handle: Handle,
     _counted: Counted,
     outgoing: Outgoing,
-    /// Those that read each revision.
+    /// Active watches, which read every revision.
     watches: BTreeMap<i64, Watching>,
-    /// All others.
+    /// Idle watches, which are woken only when one of their keys changes.
     parked: Parked<Watching>,
     progress: Progress,
     next: i64,
-    /// No watch is to be told earlier how far it has come because it has heard nothing for long: clients take that for a sign of
-    /// life, where nobody writes too.
+    /// The earliest time at which a periodic progress notification may be due. Clients treat these as heartbeats, so they are
+    /// sent even without writes.
     note: Option<Instant>,
 }
 
@@ -182,7 +181,7 @@ impl Session {
             let said = tokio::select! {
                 request = requests.message(), if may_ask => match request {
                     Ok(Some(request)) => self.answer(request).await,
-                    // Events still come until the client goes.
+                    // After a half-close, keep sending events until the client disconnects.
                     Ok(None) => {
                         may_ask = false;
                         Ok(())
@@ -258,7 +257,7 @@ impl Session {
         self.outgoing.say(&pb::WatchResponse { created: true, ..created }).await
     }
 
-    /// Why a watch is not even begun, if it is not.
+    /// The reason to reject a create request, if any.
     async fn refusal(&self, create: &pb::WatchCreateRequest) -> Option<String> {
         let (key, range_end) = crate::watch::watched(create);
         if create.start_revision < 0 {
@@ -266,7 +265,7 @@ impl Session {
         }
         let permitted = async { self.services.of_shown(&self.shown).await?.may_read(&key, &range_end) };
         if let Err(error) = permitted.await {
-            // As Go prints an error of gRPC.
+            // Go's format for a gRPC error.
             return Some(format!("rpc error: code = {:?} desc = {error}", error.code()));
         }
         if !range_end.is_empty() && range_end != *b"\0".as_slice() && key >= range_end {
@@ -283,14 +282,15 @@ impl Session {
         self.watches.contains_key(&id) || self.parked.contains(id)
     }
 
-    /// Parks a watch, if it has heard all that there is for it; else it reads on.
+    /// Parks a watch if it has no pending events; otherwise keeps it active.
     fn park(&mut self, id: i64, watch: Watching) {
         if let Err(watch) = watch.position.clone().park(self.handle.core.state.as_ref(), &mut self.parked, id, watch) {
             self.watches.insert(id, watch);
         }
     }
 
-    /// Lets those read on whose keys have changed. Returns a revision up to which those that stay parked have nothing to hear.
+    /// Reactivates the watches whose keys have changed. Returns a revision up to which the remaining parked watches have no
+    /// events.
     fn unpark(&mut self) -> i64 {
         let current = self.handle.revision();
         for (id, mut watch, revision) in self.parked.take_woken() {
@@ -320,10 +320,10 @@ impl Session {
         self.tell_progress().await
     }
 
-    /// Tells all watches what they have to hear up to a revision, as much of it as one response takes.
+    /// Sends each active watch at most one batch of its events up to `current`.
     async fn feed(&mut self, current: i64) -> Result<(), Gone> {
         let state = self.handle.core.state.clone();
-        // Where the watches before this one were, and what they were told.
+        // The previous watch's starting position and events, reused if the next watch has the same position.
         let mut told: Option<(Position, EncodedEvents)> = None;
         let (mut ended, mut idle) = (Vec::new(), Vec::new());
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
@@ -371,7 +371,7 @@ impl Session {
         self.tell_progress().await
     }
 
-    /// Answers whoever asked how far all watches have come, once they have come far enough.
+    /// Responds to a pending progress request once all watches have caught up.
     async fn tell_progress(&mut self) -> Result<(), Gone> {
         if !self.progress.is_asked() {
             return Ok(());
@@ -384,13 +384,13 @@ impl Session {
         }
     }
 
-    /// How long a watch that wants notes of progress hears nothing.
+    /// How long a watch must be idle before it gets a progress notification.
     fn note_interval(&self) -> Duration {
         let given = self.handle.core.options.watch_progress_interval;
         if given.is_zero() { NOTE_INTERVAL } else { given.max(NOTE_INTERVAL_MIN) }
     }
 
-    /// Tells those watches how far they have come that want that and have heard nothing for long.
+    /// Sends progress notifications to the idle watches that requested them.
     async fn notify(&mut self) -> Result<(), Gone> {
         let (now, interval) = (Instant::now(), self.note_interval());
         let current = self.unpark();
@@ -400,7 +400,8 @@ impl Session {
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
             if watch.last_told + interval <= now {
                 watch.last_told = now;
-                // A watch that was resumed here may know more than this member: its client would go back, and hear things twice.
+                // A resumed watch may be ahead of this member. A lower revision would make its client rewind and receive events
+                // twice.
                 due.extend((revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)));
             }
             note = note.into_iter().chain([watch.last_told + interval]).min();

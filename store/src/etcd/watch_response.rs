@@ -15,23 +15,23 @@ use crate::limits::WATCH_PIECE_BYTES;
 use crate::metrics::requests::{Counted, Served};
 use crate::watch::{History, Lost, Position};
 
-/// Number of the field of a `WatchResponse` that has its events, the last one.
+/// Field number of `WatchResponse.events`, the message's last field.
 const EVENTS: u32 = 11;
 
-/// The client is no longer there.
+/// The client has disconnected.
 pub(super) struct Gone;
 
-/// Events, as they stand in a response.
+/// Events encoded as the `events` field of a response.
 pub(super) struct EncodedEvents {
-    /// Where a watch is that has heard them.
+    /// A watch's position after these events.
     pub(super) position: Position,
     bytes: BytesMut,
-    /// Where each event ends.
+    /// The end offset of each event in `bytes`.
     ends: Vec<usize>,
 }
 
 impl EncodedEvents {
-    /// Reads what comes after a position.
+    /// Reads and encodes the next batch of events from `position`.
     pub(super) async fn read(mut position: Position, history: &dyn History, current: i64) -> Result<Self, Lost> {
         let events = position.read(history, current).await?;
         let (mut bytes, mut ends) = (BytesMut::new(), Vec::with_capacity(events.len()));
@@ -46,12 +46,11 @@ impl EncodedEvents {
         self.ends.is_empty()
     }
 
-    /// How many events there are.
     pub(super) fn count(&self) -> usize {
         self.ends.len()
     }
 
-    /// The events in parts of no more than so many bytes, but for those that are larger by themselves.
+    /// Splits the events into fragments of at most `bytes_max` bytes. A larger event gets a fragment of its own.
     fn parts(&self, bytes_max: usize) -> impl Iterator<Item = &[u8]> {
         let (mut begin, mut ends) = (0, self.ends.iter().copied().peekable());
         std::iter::from_fn(move || {
@@ -66,15 +65,15 @@ impl EncodedEvents {
     }
 }
 
-/// Messages on their way out. They gather until they are worth a piece, or until there is no more to say.
+/// Buffers outgoing messages until they fill a chunk or `send` is called.
 pub(super) struct Outgoing {
     pieces: mpsc::Sender<Result<Bytes, Status>>,
-    /// Bytes that a fragment stays below, unless one event alone has more.
+    /// Exclusive size limit of a fragment, unless a single event is larger.
     fragment_bytes: usize,
     gathered: Vec<u8>,
-    /// Events among them.
+    /// Number of events in `gathered`.
     events: i64,
-    /// Watches of the stream that keep up, as long as the client takes what they are told.
+    /// Number of the stream's synced watches. They count as slow while the client applies backpressure.
     pub(super) following: Gauge,
     served: Served,
 }
@@ -84,22 +83,22 @@ impl Outgoing {
         Self { pieces, fragment_bytes, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
     }
 
-    /// Until the client goes.
+    /// Completes when the client disconnects.
     pub(super) fn closed(&self) -> impl Future<Output = ()> {
         self.pieces.closed()
     }
 
-    /// Ends the stream.
+    /// Ends the stream with an error.
     pub(super) async fn fail(&self, status: Status) {
         drop(self.pieces.send(Err(status)).await);
     }
 
-    /// Says something that has no events.
+    /// Queues a response without events.
     pub(super) async fn say(&mut self, response: &pb::WatchResponse) -> Result<(), Gone> {
         self.put(response, &[]).await
     }
 
-    /// Tells a watch of events; in fragments, where it asked for them.
+    /// Queues events for a watch, split into fragments if `fragment` is set.
     pub(super) async fn tell(&mut self, head: pb::WatchResponse, told: &EncodedEvents, fragment: bool) -> Result<(), Gone> {
         self.events += i64::try_from(told.count()).unwrap_or(i64::MAX);
         let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
@@ -117,7 +116,7 @@ impl Outgoing {
         if self.gathered.len() >= WATCH_PIECE_BYTES { self.send().await } else { Ok(()) }
     }
 
-    /// Sends what has gathered, once there is room for it.
+    /// Sends the buffered messages, waiting for channel capacity if necessary.
     pub(super) async fn send(&mut self) -> Result<(), Gone> {
         if self.gathered.is_empty() {
             return Ok(());

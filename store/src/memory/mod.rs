@@ -23,10 +23,10 @@ use crate::mvcc::range::KeyRange;
 use crate::watch::resume::ResumeMode;
 use crate::watch::{Batch, History, Lost, Watch, start};
 
-/// The identity of the one member.
+/// The ID of the only member.
 const MEMBER_ID: u64 = 1;
 
-/// A store that lives as long as the process.
+/// A store without persistence.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     shared: Arc<Shared>,
@@ -64,7 +64,7 @@ impl MemoryStore {
 }
 
 impl Shared {
-    /// Runs one operation and wakes the watches if the revision moved.
+    /// Runs one operation and wakes the watches if the revision changed.
     fn run<T>(&self, operation: impl FnOnce(&mut Model) -> Result<T, Error>) -> Result<(T, pb::ResponseHeader), Error> {
         let (answer, revision) = {
             let mut state = self.state.lock();
@@ -84,7 +84,7 @@ fn header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader { cluster_id: 1, member_id: MEMBER_ID, revision, raft_term: 1 }
 }
 
-/// Revokes a lease when its time is over, unless it is renewed or gone before.
+/// Revokes a lease when it expires, taking renewals into account. Returns early if the lease or the store is gone.
 async fn expire(shared: Weak<Shared>, id: i64) {
     loop {
         let Some(strong) = shared.upgrade() else {
@@ -95,7 +95,7 @@ async fn expire(shared: Weak<Shared>, id: i64) {
         };
         if deadline <= Instant::now() {
             strong.state.lock().deadlines.remove(&id);
-            // Gone already: someone revoked it meanwhile.
+            // Fails only if the lease was revoked concurrently.
             let _ = strong.run(|model| model.lease_revoke(id));
             return;
         }

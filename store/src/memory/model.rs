@@ -14,9 +14,9 @@ use crate::mvcc::{compare, select};
 /// One lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Granted seconds.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// Keys that go with it.
+    /// The attached keys.
     pub keys: BTreeSet<Bytes>,
 }
 
@@ -25,7 +25,7 @@ pub struct Lease {
 pub struct Model {
     revision: i64,
     compacted: i64,
-    /// Versions of a key, oldest first; `version` 0 marks a removal.
+    /// Versions of each key, oldest first; `version` 0 marks a tombstone.
     keys: BTreeMap<Bytes, Vec<KeyValue>>,
     leases: BTreeMap<i64, Lease>,
     events: Vec<Event>,
@@ -50,25 +50,25 @@ impl Model {
         self.revision
     }
 
-    /// The revision before which history is gone.
+    /// The compact revision. Earlier history is unavailable.
     #[must_use]
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// A lease.
+    /// Looks up a lease by ID.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<&Lease> {
         self.leases.get(&id)
     }
 
-    /// All leases.
+    /// The IDs of all leases.
     #[must_use]
     pub fn leases(&self) -> Vec<i64> {
         self.leases.keys().copied().collect()
     }
 
-    /// The events of some keys between two revisions, both included.
+    /// The events in a key range between two revisions, inclusive.
     #[must_use]
     pub fn events(&self, range: &KeyRange, from: i64, to: i64) -> Vec<Event> {
         let wanted = |event: &&Event| {
@@ -77,7 +77,7 @@ impl Model {
         self.events.iter().filter(wanted).cloned().collect()
     }
 
-    /// Answers a read.
+    /// Reads keys.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.range_at(request, self.revision)
     }
@@ -97,7 +97,7 @@ impl Model {
         Ok(response)
     }
 
-    /// Compares, then acts. All conditions, nested ones too, look at the state before the transaction.
+    /// Executes a transaction. All comparisons, including nested ones, use the state before the transaction.
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let path = self.path(request);
         self.check_path(request, &mut path.iter())?;
@@ -107,7 +107,7 @@ impl Model {
         Ok(response)
     }
 
-    /// Forgets history before a revision.
+    /// Makes history before a revision unavailable.
     pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
         if revision <= self.compacted {
             return Err(Error::Compacted);
@@ -119,7 +119,7 @@ impl Model {
         Ok(())
     }
 
-    /// Grants a lease; returns the seconds it really gets.
+    /// Grants a lease and returns its effective TTL in seconds.
     pub fn lease_grant(&mut self, id: i64, ttl: i64) -> Result<i64, Error> {
         if ttl > LEASE_TTL_SECONDS_MAX {
             return Err(Error::LeaseTtlTooLarge);
@@ -132,7 +132,7 @@ impl Model {
         Ok(ttl)
     }
 
-    /// Takes a lease back, and its keys with it, at one revision.
+    /// Revokes a lease and deletes its keys in one revision.
     pub fn lease_revoke(&mut self, id: i64) -> Result<(), Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
         for key in &lease.keys {
@@ -220,7 +220,7 @@ impl Model {
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    /// Of what a revision does to a key only the end is told, in the place of the first change.
+    /// Records an event. Several changes to a key in one revision collapse into the last, at the position of the first.
     fn note(&mut self, event: Event) {
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let key = |event: &Event| event.kv.as_ref().map(|kv| kv.key.clone());
@@ -303,7 +303,7 @@ impl Model {
     }
 }
 
-/// Where a transaction writes.
+/// Tracks the revision during a transaction.
 struct Writer {
     begin: i64,
     changed: bool,
@@ -314,7 +314,7 @@ impl Writer {
         self.begin + i64::from(self.changed)
     }
 
-    /// Inside a transaction a header says nothing but the revision.
+    /// Headers inside a transaction contain only the revision.
     #[allow(clippy::unnecessary_wraps)]
     fn header(&self) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader { revision: self.revision(), ..Default::default() })

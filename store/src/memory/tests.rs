@@ -33,7 +33,7 @@ fn create(key: &str) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn a_second_create_fails_and_reads() {
+async fn create_txn_on_existing_key_runs_failure_branch() {
     let store = MemoryStore::new();
     assert!(store.txn(create("a")).await.unwrap().succeeded);
     let second = store.txn(create("a")).await.unwrap();
@@ -43,7 +43,7 @@ async fn a_second_create_fails_and_reads() {
 }
 
 #[tokio::test]
-async fn a_watch_sees_history_then_what_comes() {
+async fn watch_receives_history_then_new_events() {
     let store = MemoryStore::new();
     store.put(put("p/a", "1")).await.unwrap();
     let request = pb::WatchCreateRequest {
@@ -63,7 +63,7 @@ async fn a_watch_sees_history_then_what_comes() {
 }
 
 #[tokio::test]
-async fn a_compacted_start_ends_the_watch() {
+async fn watch_from_compacted_history_is_cancelled() {
     let store = MemoryStore::new();
     for value in ["1", "2", "3"] {
         store.put(put("a", value)).await.unwrap();
@@ -72,14 +72,14 @@ async fn a_compacted_start_ends_the_watch() {
     let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
     let response = store.watch(request).await.unwrap().recv().await.unwrap();
     assert!(response.canceled);
-    // Some clients take a reason for another error.
+    // Some clients treat a non-empty cancel reason as a different error.
     assert_eq!((response.compact_revision, response.cancel_reason.as_str()), (3, ""));
     let old = pb::RangeRequest { revision: 2, ..get("a") };
     assert_eq!(store.range(old).await, Err(Error::Compacted));
 }
 
 #[tokio::test]
-async fn a_lease_takes_its_keys_along() {
+async fn lease_expiry_deletes_attached_keys() {
     let store = MemoryStore::new();
     let granted = store.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 1 }).await.unwrap();
     assert_eq!(granted.ttl, 2, "shorter than a lease may be");

@@ -24,13 +24,13 @@ const COUNTERS: [(&str, &str); 3] = [
     ("etcd_grpc_proxy_events_coalescing", "Number of events coalesced by the gRPC proxy (always zero)"),
 ];
 
-/// By what was done.
+/// Counters with an `action` label: name, help and label value.
 const ACTIONS: [(&str, &str, &str); 2] = [
     ("etcd_debugging_store_reads", "Number of v2 API reads (always zero)", "get"),
     ("etcd_debugging_store_writes", "Number of v2 API writes (always zero)", "set"),
 ];
 
-/// With the first upper bound; all have fourteen of them.
+/// Name, help and first bucket bound. Each histogram has 14 buckets.
 const HISTOGRAMS: [(&str, &str, f64); 4] = [
     ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Page rebalance latency (always zero)", 0.001),
     ("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Page spill latency (always zero)", 0.001),
@@ -38,7 +38,7 @@ const HISTOGRAMS: [(&str, &str, f64); 4] = [
     ("etcd_debugging_snap_save_marshalling_duration_seconds", "Snapshot encoding latency (always zero)", 0.001),
 ];
 
-/// Adds it to a registry.
+/// Registers all always-zero metrics.
 pub fn register(registry: &mut Registry) {
     for (name, help) in GAUGES {
         registry.register(name, help, Gauge::<i64>::default());

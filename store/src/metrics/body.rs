@@ -16,34 +16,34 @@ pub struct Counted<B> {
 }
 
 impl<B> Counted<B> {
-    /// Counts what goes through from now on.
+    /// Wraps `body` and adds the size of each data frame to `bytes`.
     #[must_use]
     pub fn new(body: B, bytes: Counter) -> Self {
         Self { body, bytes, messages: None }
     }
 
-    /// Counts messages as well, where somebody wants to know.
+    /// Also counts gRPC messages, if a counter is given.
     #[must_use]
     pub fn with_messages(self, counter: Option<Counter>) -> Self {
         Self { messages: counter.map(|counter| (Messages::default(), counter)), ..self }
     }
 }
 
-/// Bytes before each message: whether it is compressed, and its length.
+/// Size of the gRPC frame header: a compression flag and the message length.
 const HEAD_BYTES: usize = 5;
 
-/// Finds messages in whatever pieces they come.
+/// Tracks gRPC message boundaries across arbitrary chunks.
 #[derive(Debug, Default)]
 struct Messages {
     head: [u8; HEAD_BYTES],
-    /// How much of the head is there.
+    /// Number of header bytes received.
     known: usize,
-    /// How much of the message is still to come.
+    /// Remaining bytes of the current message.
     left: usize,
 }
 
 impl Messages {
-    /// How many begin in the next piece.
+    /// Consumes a chunk and returns the number of message headers that it completes.
     fn begin_in(&mut self, mut piece: &[u8]) -> u64 {
         let mut begun = 0;
         loop {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_found_however_they_are_cut() {
+    fn messages_are_counted_across_chunk_boundaries() {
         let message = |length: u8| [&[0, 0, 0, 0, length][..], &vec![7; usize::from(length)]].concat();
         let sent = [message(0), message(3), message(200)].concat();
         for bytes in [1, 2, 7, sent.len()] {

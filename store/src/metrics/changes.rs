@@ -8,35 +8,35 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The counters; clones share them.
+/// Write and compaction metrics. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Changes {
-    /// Keys put.
+    /// Number of keys written.
     pub puts: Counter,
-    /// Bytes of these keys and their values.
+    /// Total bytes of keys and values written.
     pub put_bytes: Gauge,
     /// Keys deleted.
     pub deletes: Counter,
     /// Versions of keys that compaction has removed.
     removed: Counter,
-    /// Milliseconds of removing those that go together.
+    /// Duration of one compaction batch, in milliseconds.
     step: Histogram,
-    /// Milliseconds of cleaning up after a compaction.
+    /// Duration of a complete physical compaction, in milliseconds.
     whole: Histogram,
-    /// When that was done last, in seconds since 1970.
+    /// Unix time of the last compaction, in seconds.
     last: Gauge,
 }
 
 impl Default for Changes {
     fn default() -> Self {
         let (puts, put_bytes, deletes, removed, last) = Default::default();
-        // As etcd has them: a millisecond to four seconds, and a tenth of a second to a quarter of an hour.
+        // etcd's buckets: 1 ms to about 4 s, and 100 ms to about 14 minutes.
         Self { puts, put_bytes, deletes, removed, step: doubling(1.0, 13), whole: doubling(100.0, 14), last }
     }
 }
 
 impl Changes {
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("etcd_mvcc_put", "Number of keys written", self.puts.clone());
         registry.register("etcd_mvcc_delete", "Number of keys deleted", self.deletes.clone());
@@ -50,7 +50,7 @@ impl Changes {
     }
 }
 
-/// Cleaning up after a compaction, while it is under way.
+/// Times a physical compaction and its batches.
 #[derive(Debug)]
 pub struct Cleaning<'a> {
     changes: &'a Changes,
@@ -59,25 +59,25 @@ pub struct Cleaning<'a> {
 }
 
 impl<'a> Cleaning<'a> {
-    /// It begins.
+    /// Starts timing the compaction and its first batch.
     #[must_use]
     pub fn begin(changes: &'a Changes) -> Self {
         let now = Instant::now();
         Self { changes, begin: now, step: now }
     }
 
-    /// A step has removed so many versions.
+    /// Records a finished batch and the number of versions that it removed.
     pub fn removed(&self, versions: usize) {
         self.changes.removed.inc_by(versions as u64);
         self.changes.step.observe(milliseconds(self.step.elapsed()));
     }
 
-    /// After a rest comes the next step.
+    /// Starts timing the next batch, after a pause.
     pub fn go_on(&mut self) {
         self.step = Instant::now();
     }
 
-    /// Nothing is left; returns how long it took.
+    /// Records the end of the compaction and returns its duration.
     pub fn end(self) -> Duration {
         let taken = self.begin.elapsed();
         self.changes.whole.observe(milliseconds(taken));

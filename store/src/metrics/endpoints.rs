@@ -6,37 +6,37 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// The counters; clones share them.
+/// Endpoint metrics. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct Pages {
-    /// How often `/health` was true.
+    /// Number of successful `/health` requests.
     pub healthy: BareCounter,
-    /// How often it was not.
+    /// Number of failed `/health` requests.
     pub unhealthy: BareCounter,
-    /// What each check said last, 1 being well: its page and its name.
+    /// The latest result by check name and endpoint; 1 means success.
     checks: Family<[(&'static str, &'static str); 2], Gauge>,
-    /// The same with what came of it.
+    /// Number of runs by check name, result and endpoint.
     checked: Family<[(&'static str, &'static str); 3], Counter>,
-    /// Pages of metrics that are being written.
+    /// Number of scrapes in progress.
     pub under_way: Gauge,
-    /// Those that were, by the status of the answer.
+    /// Completed scrapes, by HTTP status code.
     written: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
 impl Pages {
-    /// A check of `livez` or `readyz` has said whether all is well.
+    /// Records the result of a `livez` or `readyz` check.
     pub fn checked(&self, page: &'static str, check: &'static str, is_well: bool) {
         let status = if is_well { "success" } else { "error" };
         self.checks.get_or_create(&[("name", check), ("type", page)]).set(i64::from(is_well));
         self.checked.get_or_create(&[("name", check), ("status", status), ("type", page)]).inc();
     }
 
-    /// A page of metrics is written, or cannot be.
+    /// Records a successful or failed scrape.
     pub fn written(&self, is_well: bool) {
         self.written.get_or_create(&[("code", if is_well { "200" } else { "500" })]).inc();
     }
 
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         for code in ["200", "500", "503"] {
             drop(self.written.get_or_create(&[("code", code)]));

@@ -21,7 +21,7 @@ use self::peers::Peers;
 use self::requests::Served;
 use self::snapshots::Snapshots;
 
-// Aliases that keep the earlier public paths working.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::always_zero as never;
 #[doc(hidden)]
@@ -34,7 +34,7 @@ pub use self::requests as served;
 pub struct Metrics {
     /// 1 while a leader is known.
     pub has_leader: Gauge,
-    /// 1 while this member leads.
+    /// 1 while this member is the leader.
     pub is_leader: Gauge,
     /// Changes of leader seen.
     pub leader_changes: Counter,
@@ -42,62 +42,62 @@ pub struct Metrics {
     pub proposals_committed: Gauge,
     /// The last applied entry.
     pub proposals_applied: Gauge,
-    /// Proposals that wait.
+    /// Number of pending proposals.
     pub proposals_pending: Gauge,
     /// Proposals that failed.
     pub proposals_failed: Counter,
-    /// Time of each fsync of the log.
+    /// Latency of each fsync of the log.
     pub wal_fsync: Durations,
-    /// Time of handing each write of the log to the system, before that.
+    /// Latency of each log write, excluding the fsync.
     pub wal_write: Durations,
-    /// Time of writing to disk what was applied, so that the log before it may go.
+    /// Duration of flushing the applied state to disk, after which the log can be purged.
     pub state_flush: Histogram,
-    /// Time of each defragmentation that a client asked for.
+    /// Duration of each client-requested defragmentation.
     pub defragment: Histogram,
-    /// 1 while one is under way.
+    /// 1 while a defragmentation is in progress.
     pub defragmenting: Gauge,
-    /// Time of making and sending each snapshot that a client asked for.
+    /// Time to create and send each client-requested snapshot.
     pub snapshot: Histogram,
-    /// Time of hashing what is readable at a revision.
+    /// Duration of `HashKV` requests, which hash up to a revision.
     pub hash: Histogram,
-    /// The same, where somebody has asked for a hash of everything.
+    /// Duration of `Hash` requests, which hash the whole database.
     pub hash_all: Histogram,
-    /// Reads of more than a key that are under way, snapshots among them.
+    /// Number of multi-key reads in progress, including snapshots.
     pub reads: Gauge,
-    /// Time of applying a run of entries.
+    /// Time to apply a batch of entries.
     pub apply: Histogram,
     /// Bytes of the state on disk.
     pub db_size: Gauge,
-    /// Bytes of keys and values that are still there.
+    /// Bytes of stored keys and values.
     pub db_size_in_use: Gauge,
     /// Bytes written to the log.
     pub wal_bytes: Counter,
-    /// Runs of entries that took longer to apply than they should.
+    /// Number of entry batches that were slow to apply.
     pub slow_applies: Counter,
-    /// Reads whose confirmation by a quorum had to be asked for again, and those that got none.
+    /// Retried and failed read index requests.
     pub read_indexes: ReadIndexes,
-    /// Learners that were to have a vote, while this member led.
+    /// Learner promotions attempted while this member was the leader.
     pub promotions: Promotions,
-    /// Seconds for which leases are granted.
+    /// TTLs of granted leases.
     pub lease_ttl: Durations,
-    /// What clients ask for.
+    /// Client request metrics.
     pub served: Served,
-    /// What goes to peers and comes from them.
+    /// Peer traffic metrics.
     pub peers: Peers,
-    /// Snapshots that do.
+    /// Metrics of snapshot transfers between members.
     pub snapshots: Snapshots,
 }
 
-/// Confirmations of linearizable reads that did not come at once.
+/// Read index requests that did not succeed on the first attempt.
 #[derive(Clone, Debug, Default)]
 pub struct ReadIndexes {
-    /// Asked for again.
+    /// Number of retried requests.
     pub slow: Counter,
-    /// Given up.
+    /// Number of requests that ultimately failed.
     pub failed: Counter,
 }
 
-/// What came of promotions of learners.
+/// Outcomes of learner promotions.
 #[derive(Clone, Debug, Default)]
 pub struct Promotions {
     succeeded: BareCounter,
@@ -105,7 +105,7 @@ pub struct Promotions {
 }
 
 impl Promotions {
-    /// One was tried.
+    /// Records the result of one promotion attempt.
     pub fn note<T>(&self, result: &Result<T, crate::error::Error>) {
         match result {
             Ok(_) => self.succeeded.inc(),
@@ -127,7 +127,7 @@ impl Default for Metrics {
             wal_fsync: Durations::doubling(Duration::from_millis(1), 14),
             wal_write: Durations::doubling(Duration::from_millis(1), 14),
             state_flush: doubling(0.001, 14),
-            // As etcd has them: a tenth of a second to fourteen minutes, and ten milliseconds to five minutes.
+            // etcd's buckets: 100 ms to about 7 minutes for defragmentation, 10 ms to about 11 minutes for snapshots.
             defragment: doubling(0.1, 13),
             defragmenting: Gauge::default(),
             snapshot: doubling(0.01, 17),
@@ -151,7 +151,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         let server = registry.sub_registry_with_prefix("etcd_server");
         server.register("has_leader", "Whether this member has a leader", self.has_leader.clone());
@@ -186,7 +186,7 @@ impl Metrics {
         mvcc.register("hash_rev_duration_seconds", "Latency of hashing the keyspace at a revision", self.hash.clone());
         mvcc.register("hash_duration_seconds", "Latency of hashing the whole database", self.hash_all.clone());
         mvcc.register("db_open_read_transactions", "Number of multi-key reads in progress", self.reads.clone());
-        // A flush is what etcd does in several steps: it commits pages, writes them, and syncs a snapshot.
+        // One flush corresponds to several steps in etcd: committing pages, writing them and syncing a snapshot.
         for (name, help) in [
             ("etcd_debugging_disk_backend_commit_write_duration_seconds", "Latency of flushing the database to disk"),
             ("etcd_debugging_snap_save_total_duration_seconds", "Latency of the flush that precedes WAL truncation"),

@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// Which peer, as etcd's dashboards name it.
+/// The peer's member ID, under the label name that etcd's dashboards use.
 type Label = [(&'static str, String); 1];
 
 /// Counters of all peers; clones share them.
@@ -17,20 +17,20 @@ pub struct Peers {
     failures: Family<Label, Counter>,
     round_trip: Family<Label, Histogram>,
     lost: Family<[(&'static str, String); 2], Counter>,
-    /// Heartbeats that left so late that this member has too much to do.
+    /// Number of heartbeats sent late, which indicates that this member is overloaded.
     pub late_heartbeats: Counter,
 }
 
-/// The counters of one peer, found once.
+/// The counters of one peer, cached to avoid repeated label lookups.
 #[derive(Clone, Debug)]
 pub struct PeerCounters {
-    /// Bytes of messages to it.
+    /// Message bytes sent to the peer.
     pub sent: Counter,
-    /// Bytes of messages from it.
+    /// Message bytes received from the peer.
     pub received: Counter,
-    /// Messages of consensus that did not reach it.
+    /// Number of Raft messages that could not be delivered.
     pub failures: Counter,
-    /// Seconds from a heartbeat to its answer; only a leader sends them.
+    /// Heartbeat round-trip time in seconds; recorded only by the leader.
     pub round_trip: Histogram,
 }
 
@@ -52,7 +52,7 @@ impl Default for Peers {
 }
 
 impl Peers {
-    /// Those of one peer.
+    /// Returns the counters of one peer, creating them if necessary.
     #[must_use]
     pub fn of(&self, member: u64) -> PeerCounters {
         let (to, from) = ([("To", format!("{member:x}"))], [("From", format!("{member:x}"))]);
@@ -64,12 +64,12 @@ impl Peers {
         }
     }
 
-    /// A member no longer hears of a peer.
+    /// Records that `member` lost contact with `peer`.
     pub fn lost(&self, member: u64, peer: u64) {
         self.lost.get_or_create(&[("Local", format!("{member:x}")), ("Remote", format!("{peer:x}"))]).inc();
     }
 
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         let network = registry.sub_registry_with_prefix("etcd_network");
         network.register("peer_sent_bytes", "Total bytes sent to peers", self.sent.clone());

@@ -5,48 +5,48 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// The counters; clones share them.
+/// Client request metrics. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct Served {
-    /// Reads.
+    /// Number of range requests.
     pub ranges: Counter,
-    /// Transactions.
+    /// Number of transaction requests.
     pub transactions: Counter,
-    /// Streams of watches that are open.
+    /// Number of open watch streams.
     pub watch_streams: Gauge,
-    /// Watches on them.
+    /// Number of watches on all streams.
     pub watches: Gauge,
-    /// Those that have not read yet all that there is: they began in the past, or their client takes nothing.
+    /// Number of watches that lag behind, because they started at a past revision or their client is not reading.
     pub slow_watches: Gauge,
     /// Events that were sent to watches.
     pub events: Counter,
-    /// Events that wait for a client who takes nothing.
+    /// Number of events blocked on a client that is not reading.
     pub pending_events: Gauge,
-    /// Streams that ended for another reason than that their client went.
+    /// Streams that ended for a reason other than client cancellation.
     failures: Family<[(&'static str, &'static str); 2], Counter>,
     /// Leases that clients were granted.
     pub leases_granted: Counter,
-    /// Leases that clients have ended.
+    /// Number of leases revoked by clients.
     pub leases_revoked: Counter,
-    /// Leases that clients have kept alive.
+    /// Number of lease renewals.
     pub leases_renewed: Counter,
-    /// Leases that ended by themselves while this member led.
+    /// Number of leases that expired while this member was the leader.
     pub leases_expired: Counter,
 }
 
 impl Served {
-    /// A client's next message on a stream could not be read.
+    /// Records a receive error on a client stream.
     pub fn failed(&self, stream: &'static str) {
         self.failures.get_or_create(&[("API", stream), ("Type", "receive")]).inc();
     }
 
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("etcd_mvcc_range", "Number of range requests", self.ranges.clone());
         registry.register("etcd_mvcc_txn", "Number of transactions", self.transactions.clone());
         let failures = self.failures.clone();
         registry.register("etcd_network_server_stream_failures", "Number of failed client streams", failures);
-        // Gauges, whose names end as if they were counters.
+        // The first four are gauges despite their `_total` suffix.
         let debugging = registry.sub_registry_with_prefix("etcd_debugging");
         debugging.register("mvcc_watch_stream_total", "Number of open watch streams", self.watch_streams.clone());
         debugging.register("mvcc_watcher_total", "Number of active watchers", self.watches.clone());
@@ -60,18 +60,18 @@ impl Served {
     }
 }
 
-/// More of something for as long as this is there.
+/// A guard that increments a gauge and decrements it on drop.
 #[derive(Debug)]
 pub struct Counted(Gauge, i64);
 
 impl Counted {
-    /// Counts one more.
+    /// Increments `gauge` by one.
     #[must_use]
     pub fn new(gauge: &Gauge) -> Self {
         Self::many(gauge, 1)
     }
 
-    /// Counts so many more.
+    /// Increments `gauge` by `count`.
     #[must_use]
     pub fn many(gauge: &Gauge, count: i64) -> Self {
         gauge.inc_by(count);

@@ -12,20 +12,20 @@ use super::requests::Counted;
 
 type Label = [(&'static str, String); 1];
 
-/// The counters; clones share them.
+/// Snapshot metrics. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     sent: Direction,
     received: Direction,
-    /// 1 while one takes the place of this member's state.
+    /// 1 while a snapshot is replacing this member's state.
     pub applying: Gauge,
-    /// Time of receiving one and writing it to disk.
+    /// Time to receive a snapshot and write it to disk.
     saved: Histogram,
-    /// Time of that which the disk's syncs take.
+    /// The part of `saved` spent in fsync.
     synced: Histogram,
 }
 
-/// Those that go to peers, or come from them.
+/// Metrics of either sent or received snapshots.
 #[derive(Clone, Debug)]
 struct Direction {
     label: &'static str,
@@ -68,25 +68,25 @@ impl Default for Snapshots {
 }
 
 impl Snapshots {
-    /// One leaves for a peer.
+    /// Starts tracking a snapshot sent to `member`.
     #[must_use]
     pub fn send(&self, member: u64) -> Transfer {
         self.sent.begin(member)
     }
 
-    /// One comes from a peer.
+    /// Starts tracking a snapshot received from `member`.
     #[must_use]
     pub fn receive(&self, member: u64) -> Transfer {
         self.received.begin(member)
     }
 
-    /// One is on disk: after so long, of which so much went into syncs.
+    /// Records the total time to save a received snapshot, and the part spent in fsync.
     pub fn saved(&self, taken: Duration, synced: Duration) {
         self.saved.observe(taken.as_secs_f64());
         self.synced.observe(synced.as_secs_f64());
     }
 
-    /// Adds them to a registry.
+    /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         self.sent.register("send", registry);
         self.received.register("receive", registry);
@@ -98,7 +98,7 @@ impl Snapshots {
     }
 }
 
-/// A snapshot on its way. One that is dropped before it is done has failed.
+/// A snapshot transfer in progress. Dropping it without calling `done` counts as a failure.
 #[derive(Debug)]
 pub struct Transfer {
     direction: Direction,
@@ -109,7 +109,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// It has arrived.
+    /// Marks the transfer as successful.
     pub fn done(mut self) {
         self.is_done = true;
     }

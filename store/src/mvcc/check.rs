@@ -10,7 +10,7 @@ use super::removed::Removed;
 use crate::error::Error;
 use crate::limits::TXN_DEPTH_MAX;
 
-/// Checks a read.
+/// Validates a range request.
 pub fn range(request: &pb::RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -23,7 +23,7 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a write.
+/// Validates a put request.
 pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -37,7 +37,7 @@ pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a removal.
+/// Validates a delete request.
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -45,11 +45,11 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a transaction with all that is nested in it.
+/// Validates a transaction, including nested ones.
 pub fn txn(request: &pb::TxnRequest, operations_max: usize) -> Result<(), Error> {
     operations(request, operations_max, 1)?;
     for branch in [&request.success, &request.failure] {
-        // One put alone writes nothing twice: that is what nearly every transaction of an API server is.
+        // Fast path: a single operation cannot write a key twice, and nearly all API server transactions have just one.
         if branch.len() > 1
             || matches!(branch.first().map(|first| &first.request), Some(Some(request_op::Request::RequestTxn(_))))
         {
@@ -79,16 +79,17 @@ fn operations(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), 
     Ok(())
 }
 
-/// What a list of operations writes: the keys it puts and those it removes.
+/// The keys that a list of operations puts and deletes.
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
     deletes: Removed,
 }
 
-/// No key may be written twice at one revision; the two branches of a transaction never both run. As with etcd, whose clients rely on
-/// it, two things are allowed all the same: to remove all keys from one on and put some of them, and to put keys in one transaction and
-/// remove them in a later one beside it, which may be the one that does not run.
+/// Rejects operations that write a key twice in one revision. The two branches of a transaction never conflict.
+///
+/// Like etcd, whose clients rely on it, this allows two overlaps: an unbounded delete with puts in its range, and a put in one
+/// nested transaction with a delete in a later sibling, whose branch may not run.
 fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
     let mut writes = Writes::default();
     for operation in operations {
@@ -138,7 +139,7 @@ pub fn is_read_only(request: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Whether a read-only transaction asks only for what this member has.
+/// Whether a transaction has only serializable reads, which local state can serve.
 #[must_use]
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_written_once() {
+    fn txn_that_writes_a_key_twice_is_rejected() {
         check(vec![put_op("a"), put_op("b")], &Ok(()));
         check(vec![put_op("a"), put_op("a")], &Err(Error::DuplicateKey));
         check(vec![put_op("b"), delete_op("a", "c")], &Err(Error::DuplicateKey));
@@ -189,15 +190,15 @@ mod tests {
     }
 
     #[test]
-    fn what_etcd_takes_is_taken() {
+    fn overlapping_writes_that_etcd_allows_are_accepted() {
         check(vec![delete_op("a", "\0"), put_op("b")], &Ok(()));
         check(vec![txn_op(vec![put_op("b")], vec![]), delete_op("\0", "\0")], &Ok(()));
         check(vec![txn_op(vec![put_op("a")], vec![]), txn_op(vec![], vec![delete_op("a", "b")])], &Ok(()));
     }
 
-    /// What one level has the next ones lack, but levels multiply.
+    /// Each nesting level reduces the operation limit of the next, but the levels' counts multiply.
     #[test]
-    fn thousands_of_removals_beside_as_many_puts_are_compared_at_once() {
+    fn duplicate_check_scales_to_thousands_of_deletes_and_puts() {
         let key = |number: usize| Bytes::from(format!("{number:06}"));
         let removal = |number| {
             let request = pb::DeleteRangeRequest { key: key(number), ..Default::default() };

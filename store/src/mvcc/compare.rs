@@ -6,8 +6,8 @@ use kontiki_proto::etcdserverpb::Compare;
 use kontiki_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_proto::mvccpb::KeyValue;
 
-/// Whether a condition holds for the keys it names: for each of them, or, where there is none,
-/// for a key that never was. A value that is missing equals nothing, not even the empty one.
+/// Whether a comparison holds for all keys in `found`. If there are none, it is evaluated against zero values, except that a
+/// value comparison always fails, even against the empty value.
 #[must_use]
 pub fn holds(compare: &Compare, found: &[KeyValue]) -> bool {
     if !found.is_empty() {
@@ -28,7 +28,7 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
         (Ok(CompareTarget::Mod), _) => kv.mod_revision.cmp(&0),
         (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => kv.lease.cmp(lease),
         (Ok(CompareTarget::Lease), _) => kv.lease.cmp(&0),
-        // As with etcd, what nobody knows is as large as asked.
+        // As in etcd, an unknown target compares as equal.
         (Err(_), _) => Ordering::Equal,
     };
     match CompareResult::try_from(compare.result) {
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_compare_each_key_or_the_absent_one() {
+    fn comparison_applies_to_every_key_or_to_zero_values() {
         use CompareResult::{Equal, Greater, Less, NotEqual};
         let kv = KeyValue { version: 3, mod_revision: 7, value: "v".into(), ..Default::default() };
         let other = KeyValue { version: 4, ..kv.clone() };
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_is_as_large_as_asked() {
+    fn unknown_compare_target_compares_as_equal() {
         for (result, expected) in [(CompareResult::Equal, true), (CompareResult::Greater, false)] {
             let compare = Compare { result: result as i32, target: 5, key: "k".into(), ..Default::default() };
             assert_eq!(holds(&compare, &[]), expected, "{result:?}");

@@ -19,24 +19,25 @@ pub struct Counts {
     spans: BTreeMap<Bytes, Span>,
 }
 
-/// What is known of an interval, and what is not.
+/// The cached count of a key range, and the parts that have none.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Keys outside of `unknown`.
+    /// Number of keys outside `unknown`.
     pub known: usize,
-    /// The parts whose keys have to be counted one by one.
+    /// The subranges that must be scanned.
     pub unknown: Vec<KeyRange>,
 }
 
 #[derive(Debug, Default)]
 struct Span {
-    /// Whatever came or went after this revision is in `steps`.
+    /// `steps` covers every creation and deletion after this revision.
     since: i64,
-    /// Revisions, oldest first, and how many keys there were more after each.
+    /// The net change in key count per revision, oldest first.
     steps: VecDeque<(i64, isize)>,
-    /// Keys after the last step.
+    /// The key count after the last step, if known.
     now: Option<usize>,
-    /// Keys at one revision before `since`: a list is read at the revision of its first page, however long that takes.
+    /// The key count at one revision before `since`. A paginated list reads every page at its first page's revision, however long
+    /// it takes.
     earlier: Option<(i64, usize)>,
 }
 
@@ -45,7 +46,7 @@ impl Span {
         Self { since, ..Self::default() }
     }
 
-    /// No key came or went after this revision.
+    /// A revision after which no key was created or deleted.
     fn changed(&self) -> i64 {
         self.steps.back().map_or(self.since, |(revision, _)| *revision)
     }
@@ -85,28 +86,28 @@ impl Span {
 }
 
 impl Counts {
-    /// Knows nothing of a state whose last revision this is.
+    /// Creates an empty cache for a state at `revision`.
     #[must_use]
     pub fn new(revision: i64) -> Self {
         Self { spans: BTreeMap::from([(Bytes::new(), Span::unknown(revision))]) }
     }
 
-    /// A key came (1) or went (-1). Revisions are noted in their order, each as a whole and once it is stored: until then
-    /// whoever asks about it, or walks at it, has the keys of the last one.
+    /// Records that a key was created (1) or deleted (-1). Revisions must be recorded in order, each in full and after it is
+    /// stored. Until then, counts and scans at that revision reflect the previous one.
     pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
         if let Some(span) = self.holding(key) {
             span.note(revision, growth);
         }
     }
 
-    /// Forgets everything where there are too many spans for so many keys: those of most have gone.
+    /// Resets the cache if it has too many spans for `keys` keys, which happens after most keys have been deleted.
     pub fn bound(&mut self, keys: usize) {
         if self.spans.len() > SPANS_ALWAYS + keys / KEYS_FOR_A_SPAN {
             *self = Self::new(self.spans.values().map(Span::changed).max().unwrap_or(0));
         }
     }
 
-    /// What is known of an interval of several keys, at a revision.
+    /// Looks up the cached counts for a multi-key range at a revision.
     #[must_use]
     pub fn tally(&self, range: &KeyRange, revision: i64) -> Tally {
         let mut tally = Tally::default();
@@ -126,9 +127,9 @@ impl Counts {
         tally
     }
 
-    /// Takes over what a walk has found at a revision, of which nothing was compacted.
+    /// Caches the counts from a scan at `revision`, which must not have been compacted.
     pub fn learn(&mut self, walk: &Walk, revision: i64) {
-        // Somebody else has walked there meanwhile, and would have divided it elsewhere.
+        // A concurrent scan has already split this range, possibly at other keys.
         if self.behind(&walk.range.start).next().is_some_and(|(bound, _)| walk.range.contains(bound)) {
             return;
         }
@@ -155,10 +156,10 @@ impl Counts {
             return;
         }
         let Some(whole) = self.holding(at) else { return };
-        // Steps do not say which key they were for.
+        // Steps do not record their keys, so they cannot be split between the halves.
         let since = whole.changed();
         *whole = Span::unknown(since);
-        // A copy: a bound may be a part of the request that it came with, which would stay as a whole.
+        // Copy the key: a slice of a request would keep the whole request buffer alive.
         self.spans.insert(Bytes::copy_from_slice(at), Span::unknown(since));
     }
 
@@ -176,24 +177,24 @@ impl Counts {
     }
 }
 
-/// Counts the keys of an interval one by one, and notes where it may be divided.
+/// Counts the keys of a range during a scan and records possible split points.
 #[derive(Debug)]
 pub struct Walk {
     range: KeyRange,
     span_keys: usize,
     count: usize,
-    /// The key behind each `span_keys` of them.
+    /// Split points: the key after every `span_keys` keys.
     bounds: Vec<Bytes>,
 }
 
 impl Walk {
-    /// Before the first key. Spans are to have so many keys, and fewer than twice as many; at least one.
+    /// Starts a scan. Resulting spans have at least `span_keys` keys and fewer than twice as many. `span_keys` must be positive.
     #[must_use]
     pub fn new(range: KeyRange, span_keys: usize) -> Self {
         Self { range, span_keys, count: 0, bounds: vec![] }
     }
 
-    /// The next key.
+    /// Counts the next key.
     pub fn pass(&mut self, key: &[u8]) {
         if self.count == (self.bounds.len() + 1) * self.span_keys {
             self.bounds.push(Bytes::copy_from_slice(key));
@@ -201,13 +202,13 @@ impl Walk {
         self.count += 1;
     }
 
-    /// Keys so far.
+    /// Number of keys counted so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// The interval in parts, with their keys. The last takes what is too little for a part of its own.
+    /// The subranges and their key counts. The last one absorbs the remainder.
     fn parts(&self) -> Vec<(KeyRange, usize)> {
         let bounds = &self.bounds[..(self.count / self.span_keys).saturating_sub(1)];
         let starts = std::iter::once(&self.range.start).chain(bounds).cloned();

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-/// An interval of keys as etcd writes it with `key` and `range_end`.
+/// A key range, which etcd expresses as `key` and `range_end`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     /// First key.
     pub start: Bytes,
-    /// Where it ends.
+    /// The upper bound.
     pub end: RangeEnd,
 }
 
@@ -23,7 +23,7 @@ pub enum RangeEnd {
 }
 
 impl KeyRange {
-    /// Reads etcd's convention: no end is one key, an end of one zero byte is no bound.
+    /// Follows etcd's convention: an empty `range_end` means a single key, and a single zero byte means no upper bound.
     #[must_use]
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
@@ -44,7 +44,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether a key lies behind the interval, so that an ascending scan may stop.
+    /// Whether `key` is past the end of the range, so that an ascending scan can stop.
     #[must_use]
     pub fn is_before(&self, key: &[u8]) -> bool {
         match &self.end {

@@ -1,4 +1,4 @@
-//! The keys that a transaction deletes, as disjoint, non-adjacent intervals, so that a membership test is a single lookup.
+//! The keys that a transaction deletes, as disjoint intervals, so that a membership test is a single lookup.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use super::range::{KeyRange, RangeEnd};
 
-/// Intervals by their first key. Each ends before the next one begins.
+/// Non-overlapping intervals, by their first key.
 #[derive(Debug, Default)]
 pub struct Removed(BTreeMap<Bytes, End>);
 
-/// Where an interval ends, in the order of the ends.
+/// An exclusive upper bound. `Never` sorts last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
@@ -18,10 +18,10 @@ enum End {
 }
 
 impl Removed {
-    /// Adds an interval, and joins it with those that it meets.
+    /// Adds an interval and merges it with any that it overlaps.
     pub fn add(&mut self, KeyRange { start, end }: KeyRange) {
         let end = match end {
-            // One key ends where the next possible one begins.
+            // The range of a single key ends at its immediate successor.
             RangeEnd::Single => End::Before([start.as_ref(), b"\0"].concat().into()),
             RangeEnd::Before(end) if end <= start => return,
             RangeEnd::Before(end) => End::Before(end),
@@ -30,7 +30,7 @@ impl Removed {
         self.join(start, end);
     }
 
-    /// Adds all of another one's.
+    /// Adds all intervals of `others`.
     pub fn add_all(&mut self, others: Self) {
         others.0.into_iter().for_each(|(start, end)| self.join(start, end));
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_that_meet_are_one() {
+    fn overlapping_intervals_are_merged() {
         let removed = |ranges: &[(&'static str, &'static str)]| {
             let mut removed = Removed::default();
             for (key, end) in ranges {

@@ -4,7 +4,7 @@ use kontiki_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kontiki_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kontiki_proto::mvccpb::KeyValue;
 
-/// Whether an answer has the first keys of the interval as they are, without a filter and in their order.
+/// Whether a request reads in ascending key order without revision filters.
 #[must_use]
 pub fn is_plain(request: &RangeRequest) -> bool {
     request.sort_order != SortOrder::Descend as i32
@@ -15,7 +15,7 @@ pub fn is_plain(request: &RangeRequest) -> bool {
         && request.max_create_revision == 0
 }
 
-/// How many keys such an answer has at most; `None` where [`finish`] has something to do.
+/// The maximum number of keys in the response to a plain request; `None` if [`finish`] must filter or sort.
 #[must_use]
 pub fn plain_limit(request: &RangeRequest) -> Option<usize> {
     let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -26,7 +26,7 @@ pub fn plain_limit(request: &RangeRequest) -> Option<usize> {
     })
 }
 
-/// How many keys a scan has to return at least for [`finish`] to be exact; `None` is all of them.
+/// The number of keys that a scan must return for [`finish`] to be exact; `None` means all.
 #[must_use]
 pub fn scan_limit(request: &RangeRequest) -> Option<usize> {
     match plain_limit(request) {
@@ -36,7 +36,7 @@ pub fn scan_limit(request: &RangeRequest) -> Option<usize> {
     }
 }
 
-/// Whether the filters let a key through that was created and last changed at these revisions.
+/// Whether a key with these create and mod revisions passes the request's filters.
 #[must_use]
 pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
     let outside = |revision: i64, min: i64, max: i64| (min != 0 && revision < min) || (max != 0 && revision > max);
@@ -44,8 +44,8 @@ pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -
         && !outside(create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Drops, now and then, those of the admitted keys so far that cannot be in the answer whatever follows. One more than the limit
-/// stays, by which [`finish`] knows that there are more.
+/// Once `admitted` exceeds twice the limit, drops the keys that cannot be in the response. Keeps one key beyond the limit, so
+/// that [`finish`] can set `more`.
 pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
     if let Ok(limit @ 1..) = usize::try_from(request.limit)
         && admitted.len() / 2 > limit
@@ -55,7 +55,7 @@ pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
     }
 }
 
-/// Makes the answer from the keys found in key order, or what [`thin`] left of them, and their count before any filter.
+/// Builds the response. `found` holds the keys in key order, or as reduced by [`thin`]; `count` is their number before filtering.
 #[must_use]
 pub fn finish(request: &RangeRequest, mut found: Vec<KeyValue>, count: i64) -> RangeResponse {
     found.retain(|kv| admits(request, kv.create_revision, kv.mod_revision));
@@ -76,11 +76,11 @@ pub fn finish(request: &RangeRequest, mut found: Vec<KeyValue>, count: i64) -> R
     RangeResponse { header: None, kvs: found, more, count }
 }
 
-/// Keys that are equal in what is sorted by stay in key order, whichever way it goes.
+/// Ties stay in key order, for both sort directions.
 fn sort(request: &RangeRequest, found: &mut [KeyValue]) {
     let descending = request.sort_order == SortOrder::Descend as i32;
     if !descending && request.sort_target == SortTarget::Key as i32 {
-        // They were found in this order.
+        // Already in this order.
         return;
     }
     let order = |left: &KeyValue, right: &KeyValue| match SortTarget::try_from(request.sort_target) {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_sorts_and_cuts() {
+    fn results_are_filtered_sorted_and_limited() {
         let request = RangeRequest::default();
         assert_eq!(keys(&request), ("abc".to_owned(), false));
         assert_eq!(keys(&RangeRequest { limit: 2, ..request.clone() }), ("ab".to_owned(), true));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_stops_at_the_limit_only_without_bounds_of_revisions() {
+    fn scan_is_limited_only_without_revision_filters() {
         let plain = || RangeRequest { limit: 2, ..Default::default() };
         assert_eq!((plain_limit(&plain()), scan_limit(&plain())), (Some(2), Some(3)));
         for bounded in [

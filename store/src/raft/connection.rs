@@ -31,19 +31,19 @@ use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::metrics::peers::PeerCounters;
 
-/// How long a peer that could not be reached is left alone: first and at most. One that comes back is found within a second.
+/// Initial and maximum backoff for an unreachable peer. A recovered peer is detected within a second.
 const UNREACHABLE_PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
 
-/// How often the time that openraft gives a vote fits into that which it gets. Members ask again meanwhile, and an answer counts until
-/// they begin another election.
+/// Multiplier for openraft's vote timeout. Candidates retry in the meantime, and a response stays valid until they start another
+/// election.
 const VOTE_PATIENCE: u32 = 10;
 
-/// The pause after so many failures in a row.
+/// The backoff after `failures` consecutive failures.
 fn pause(failures: u32) -> Duration {
     UNREACHABLE_PAUSE.0.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(UNREACHABLE_PAUSE.1)
 }
 
-/// Whether a heartbeat leaves so long after the one before it that its leader must have had too much to do: etcd's bound.
+/// Whether the time since the previous heartbeat indicates an overloaded leader. The threshold is etcd's.
 fn is_late(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
     last.is_some_and(|last| now - last > interval * 2)
 }
@@ -55,11 +55,11 @@ pub struct Connection {
     url: String,
     client: PeerClient<Line>,
     counters: PeerCounters,
-    /// Whether many appends may be under way at once.
+    /// Whether several appends may be in flight at once.
     pipelined: bool,
-    /// How often in a row no stream of appends came about.
+    /// Number of consecutive failures to open an append stream.
     failures: u32,
-    /// The way of entries in a stream.
+    /// The channel for streamed appends.
     way: AppendChannel,
     heartbeats: Heartbeats,
     /// When the last heartbeat was due.
@@ -67,7 +67,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// `pipelined`: whether many appends may be under way at once, or each is a heartbeat.
+    /// A `pipelined` connection allows several appends in flight. On any other, each append is a heartbeat.
     pub(super) fn new(network: &Network, target: u64, node: &Peer, pipelined: bool) -> Self {
         let (network, url) = (network.clone(), node.url().to_owned());
         let (client, counters) = (network.client(target, &url), network.metrics.peers.of(target));
@@ -85,7 +85,7 @@ impl Connection {
         }
     }
 
-    /// Finds out where the peer is now.
+    /// Replaces the connections if the peer's URL has changed.
     fn look(&mut self) {
         if let Some(url) = self.network.url_of(self.target).filter(|url| *url != self.url) {
             self.client = self.network.client(self.target, &url);
@@ -95,7 +95,7 @@ impl Connection {
         }
     }
 
-    /// The client, of where the peer is now.
+    /// The gRPC client for the peer's current URL.
     fn client(&mut self) -> &mut PeerClient<Line> {
         self.look();
         &mut self.client
@@ -117,7 +117,7 @@ fn malformed(error: &Malformed) -> RPCError<Config> {
     RPCError::Network(NetworkError::new(error))
 }
 
-/// With the time that an answer has.
+/// Wraps a message in a request with a timeout.
 fn request<T>(message: T, time: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(time);
@@ -136,8 +136,8 @@ fn append_request(append: &AppendEntriesRequest<Config>) -> pb::AppendRequest {
     }
 }
 
-/// Makes messages of the appends of one stream; the first one says whose they are. An append without entries that follows others
-/// only says what is committed: the next answer says all that one to it would, and costs both sides nothing.
+/// Converts the appends of one stream to messages. Only the first carries the cluster ID. An empty append that follows entries
+/// only advances the commit index, so it is marked as needing no response: the next response carries the same information.
 fn messages(mut cluster: u64) -> impl FnMut(AppendEntriesRequest<Config>) -> pb::AppendRequest {
     let mut sent = None;
     move |append| {
@@ -208,7 +208,8 @@ impl RaftNetworkV2<Config> for Connection {
             let answers = match self.way.stream(&self.network, self.target, &self.url, requests).await {
                 Ok(answers) => answers,
                 Err(error) => {
-                    // openraft waits between the messages of a stream; where there is none, it would try again at once.
+                    // openraft backs off only between the messages of a stream. If opening the stream fails, it would retry
+                    // immediately.
                     self.failures = self.failures.saturating_add(1);
                     self.counters.failures.inc();
                     tokio::time::sleep(pause(self.failures)).await;
@@ -251,7 +252,8 @@ impl RaftNetworkV2<Config> for Connection {
             answer = sending => answer,
         };
         if answer.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
-            // If it is right this member would send it the same for ever, and another leader has to.
+            // The follower reports corruption, so verify the local state. If it is corrupt, this member would resend it forever,
+            // and another must take over as leader.
             let state = self.network.state.clone();
             drop(crate::blocking::run(move || state.examine()).await);
         }
@@ -283,7 +285,7 @@ impl RaftNetworkV2<Config> for Connection {
     }
 }
 
-/// The parts of a snapshot. One that cannot be read ends them too early, and the follower notices.
+/// Streams the chunks of a snapshot. A read error truncates the stream, which the follower detects.
 fn parts(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + 'static {
     futures::stream::unfold(outgoing, |mut outgoing| async move {
         let read = crate::blocking::run(move || (outgoing.part(), outgoing)).await.ok()?;
@@ -353,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_grows_up_to_its_bound() {
+    fn backoff_doubles_up_to_its_maximum() {
         let pauses = [1, 2, 3, 4, 5, u32::MAX].map(|failures| pause(failures).as_millis());
         assert_eq!(pauses, [50, 100, 200, 400, 400, 400]);
     }
@@ -367,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_says_nothing_but_a_commit_is_not_answered() {
+    fn only_commit_only_appends_skip_the_response() {
         let log_id = |index| LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         let append = |previous, entries: &[u64]| AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),

@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::fault::{self, InjectedBug};
 use crate::{Options, StartError};
 
-/// A member's running consensus; clones share it. Once it has ended, what waits for it fails with [`Error::Stopped`].
+/// A handle to a member's running Raft instance, shared by clones. After it stops, pending calls fail with [`Error::Stopped`].
 #[derive(Clone)]
 pub struct Engine {
     member: u64,
@@ -32,7 +32,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts it, on the caller's runtime.
+    /// Starts Raft on the caller's runtime.
     pub async fn start(
         member: u64,
         options: &Options,
@@ -44,9 +44,9 @@ impl Engine {
         Ok(Self { member, raft: Raft::new(member, config, network, log, machine).await.map_err(failed)? })
     }
 
-    /// Begins a cluster of these members, unless there is one.
+    /// Bootstraps a cluster with `members`, unless it is already initialized.
     pub async fn begin(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
-        // Every member begins with the same membership; one that the others reached first is told so.
+        // All members initialize with the same membership. This fails harmlessly on a member that a peer reached first.
         if !self.raft.is_initialized().await.map_err(failed)?
             && let Err(error) = self.raft.initialize(members).await
         {
@@ -55,22 +55,23 @@ impl Engine {
         Ok(())
     }
 
-    /// Lets a member that starts campaign at once.
+    /// Triggers an immediate election at startup.
     pub async fn campaign(&self) -> Result<(), StartError> {
         self.raft.trigger().elect(true).await.map_err(failed)
     }
 
-    /// Sends a heartbeat, if this member leads.
+    /// Sends a heartbeat if this member is the leader.
     pub async fn heartbeat(&self) -> Result<(), Error> {
         self.raft.trigger().heartbeat().await.map_err(|_| Error::Stopped)
     }
 
-    /// Tells another voter to lead; waits for no answer, and cannot be taken back.
+    /// Transfers leadership to another voter. Does not wait for the result, and cannot be cancelled.
     pub async fn transfer(&self, next: u64) -> Result<(), Error> {
         self.raft.trigger().transfer_leader(next).await.map_err(|_| Error::Stopped)
     }
 
-    /// Proposes a batch to this member as exactly that leader. False: certainly not in the log. An error: unknown.
+    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the batch is definitely not in the
+    /// log; after an error, the outcome is unknown.
     pub async fn propose(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
         let (responder, result) = ProgressResponder::complete_only();
         let write = self.raft.write(Batch(batch)).with_leader(leader).responder(responder);
@@ -82,7 +83,7 @@ impl Engine {
         }
     }
 
-    /// Ends it, and waits for that.
+    /// Stops Raft and waits for it to finish.
     pub async fn shutdown(&self) -> std::io::Result<()> {
         self.raft.shutdown().await.map_err(|error| std::io::Error::other(error.to_string()))
     }
@@ -92,27 +93,27 @@ fn failed(error: impl std::fmt::Display) -> StartError {
     StartError::Raft(error.to_string())
 }
 
-/// openraft's settings for a member's options, or why there are none.
+/// Builds and validates openraft's configuration from a member's options.
 fn config(options: &Options) -> Result<openraft::Config, String> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "kontiki".to_owned(),
-        // How long a heartbeat's answer counts. Members may be further apart than heartbeats, which `service::run` sends.
+        // Serves as the timeout for a heartbeat response. The round trip may exceed the actual heartbeat interval, which
+        // `service::run` controls.
         heartbeat_interval: milliseconds(options.election.0 * 9 / 10),
         election_timeout_min: milliseconds(options.election.0),
         election_timeout_max: milliseconds(options.election.1),
         enable_pre_vote: Some(options.pre_vote),
-        // A leader that went on in its old term would not know what it committed before, and answer
-        // reads from the past; and if its disk failed, it would give indexes out a second time that
-        // the others hold already.
+        // A leader that resumed its old term would have lost its commit index and serve stale reads. After a disk failure, it
+        // would also reuse indexes that its followers already hold.
         enable_leader_restore: Some(fault::makes(InjectedBug::LeaderRestored)),
-        // A follower whose disk has lost what it acknowledged gets it again, as it would from the next leader. This one would
-        // otherwise go on counting it among those that have it, and send it for ever what does not fit its log.
+        // Resend entries to a follower whose disk lost acknowledged ones, as the next leader would. Otherwise this leader would
+        // keep counting them as replicated and forever send appends that conflict with the follower's log.
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.flush_entries),
         max_in_snapshot_log_to_keep: options.keep_entries,
         replication_lag_threshold: options.keep_entries,
-        // A peer that comes back should be noticed well within a second.
+        // A recovered peer should be detected well within a second.
         backoff: "50ms 100ms 200ms ...400ms".to_owned(),
         // Installing may take a while on a slow disk.
         install_snapshot_timeout: 60_000,

@@ -22,48 +22,48 @@ use crate::service::waiters::Waiters;
 use crate::state::compact::Pace;
 use crate::state::store::State;
 
-/// How long after it was synced the copy of the log that etcd's tools read is synced again at the soonest.
+/// Minimum interval between syncs of the WAL mirror.
 const SYNC_PERIOD: Duration = Duration::from_millis(100);
 /// Entries that are applied in one write, if that many are ready.
 const RUN_MAX: usize = 256;
 
-/// A run of entries that takes longer is counted: etcd's bound.
+/// A batch that takes longer to apply counts as slow. The threshold is etcd's.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
-/// Bytes of entries that are applied in place: more would keep consensus from its heartbeats for a while.
+/// Maximum size of a batch that is applied inline. Larger ones would delay heartbeats.
 const IN_PLACE_BYTES_MAX: usize = 256 * 1024;
 
-/// Applies committed entries and tells those who wait for them.
+/// Applies committed entries and delivers the results to waiting proposers.
 #[derive(Clone)]
 pub struct Machine {
     state: Arc<State>,
     waiters: Arc<Waiters>,
     metrics: Arc<Metrics>,
-    /// What is known to be on disk: the log may be purged up to there.
+    /// The last flushed state, up to which the log may be purged.
     flushed: Arc<Mutex<Option<SnapshotMeta>>>,
     pace: Pace,
     transcript: Arc<Mutex<Option<WalMirror>>>,
-    /// Told when something was written there.
+    /// Notified after each write to the WAL mirror.
     written: Arc<Notify>,
-    /// Held while the transcript is synced: whoever lets the log go waits for what is on its way to the disk.
+    /// Held while the WAL mirror is synced, so that a log purge waits for a sync in progress.
     syncing: Arc<Mutex<()>>,
 }
 
 impl Machine {
-    /// Over a state. `pace` is that of cleaning up after compaction.
+    /// Creates a state machine over `state`. `pace` throttles physical compaction.
     #[must_use]
     pub fn new(state: Arc<State>, waiters: Arc<Waiters>, metrics: Arc<Metrics>, pace: Pace) -> Self {
         let (flushed, transcript, written, syncing) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
         Self { state, waiters, metrics, flushed, pace, transcript, written, syncing }
     }
 
-    /// Writes down what is applied, for etcd's tools.
+    /// Sets the WAL mirror, which records applied entries for etcd's tools.
     #[must_use]
     pub fn writing(self, transcript: Option<WalMirror>) -> Self {
         *self.transcript.lock() = transcript;
         self
     }
 
-    /// Where it cannot be written, it ends there, and the member goes on.
+    /// Writes to the WAL mirror. On failure, the mirror is removed and the member continues without it.
     fn note(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
         let mut transcript = self.transcript.lock();
         if let Some(Err(error)) = transcript.as_mut().map(write) {
@@ -72,7 +72,7 @@ impl Machine {
         }
     }
 
-    /// Puts the copy of the log on the disk, as far as it goes. Nobody waits for it who applies. Blocks.
+    /// Syncs the WAL mirror without delaying applies. Blocks.
     fn sync_transcript(&self) {
         let _turn = self.syncing.lock();
         let unsynced = self.transcript.lock().as_mut().map(WalMirror::unsynced);
@@ -80,8 +80,8 @@ impl Machine {
         self.note(|_| synced.unwrap_or(Ok(())));
     }
 
-    /// Does so whenever something was written, until the member stops. After a while without writes that is at once: etcd's
-    /// robustness suite looks there as soon as its last write is answered, on a disk that shows it only what is synced.
+    /// Syncs the WAL mirror after writes, until the member stops. The first write after an idle period is synced immediately:
+    /// etcd's robustness suite reads the mirror right after its last response, on a file system that exposes only synced data.
     pub async fn keep_transcript(self, stop: CancellationToken) {
         while self.transcript.lock().is_some() && stop.run_until_cancelled(self.written.notified()).await.is_some() {
             let this = self.clone();
@@ -90,14 +90,14 @@ impl Machine {
         }
     }
 
-    /// Cleans up after compaction, beside everything else.
+    /// Removes compacted history in the background.
     pub fn clean(&self) {
         let (state, pace) = (self.state.clone(), self.pace.clone());
         tokio::spawn(crate::blocking::run(move || state.clean(&pace)));
     }
 }
 
-/// Runs something that blocks, away from the consensus tasks.
+/// Runs blocking work off the Raft thread.
 async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, IoError> {
@@ -132,8 +132,8 @@ impl RaftStateMachine<Config> for Machine {
             }
             fail_points::pass(FailPoint::BeforeApply).await;
             let begin = Instant::now();
-            // Every write waits for it, and two changes of thread cost more than most of them: what is small is done in place, and
-            // looks out for the disk itself.
+            // Every write waits for this, and most cost less than two thread switches. Small batches are therefore applied
+            // inline, and `State::apply` handles any blocking disk access itself.
             let bytes = entries.iter().map(payload_bytes).sum::<usize>();
             self.note(|transcript| transcript.add(&entries));
             self.written.notify_one();
@@ -167,10 +167,10 @@ impl RaftStateMachine<Config> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), IoError> {
         let state = self.state.clone();
         let _applying = Counted::new(&self.metrics.snapshots.applying);
-        // The snapshot is complete: whatever is sent from now on is decided after it.
+        // The snapshot is complete, so proposals sent from here on are committed after it.
         let undecided = self.waiters.undecided();
         match snapshot {
-            // It has all of that already.
+            // The snapshot is this state itself.
             SnapshotHandle::Local(own) if Arc::ptr_eq(&own, &state) => {}
             SnapshotHandle::Local(other) => {
                 let install = move || {
@@ -189,11 +189,11 @@ impl RaftStateMachine<Config> for Machine {
                 tracing::info!("applied snapshot");
                 self.note(WalMirror::skip);
                 crate::blocking::here(|| self.sync_transcript());
-                // Who sent it may have been at it.
+                // The sender may have been in the middle of a physical compaction.
                 self.clean();
             }
         }
-        // Results of what the snapshot skipped are lost.
+        // The results of proposals that the snapshot covers are lost.
         self.waiters.lost(&undecided);
         *self.flushed.lock() = Some(meta.clone());
         Ok(())
@@ -208,13 +208,13 @@ impl RaftStateMachine<Config> for Machine {
 impl RaftSnapshotBuilder<Config> for Machine {
     type SnapshotData = SnapshotHandle;
 
-    /// Not a copy: a flush, after which the log is no longer needed up to there. Files are copied
-    /// only when a follower asks.
+    /// Flushes the state instead of copying it, so that the log can be purged up to this point. Files are copied only when a
+    /// follower needs a snapshot.
     async fn build_snapshot(&mut self) -> Result<Snapshot, IoError> {
         let this = self.clone();
         let flush = move || {
             let flushed = if fault::makes(InjectedBug::PurgeUnflushed) { Ok(this.state.applied()) } else { this.state.flush() };
-            // The log may go then.
+            // The mirror must be durable before the log is purged.
             this.sync_transcript();
             flushed
         };
@@ -239,9 +239,9 @@ mod tests {
     use crate::state::rocks::Budget;
     use crate::state::store::Identity;
 
-    /// Time stands still here for as long as there is something to do.
+    /// The paused clock does not advance while a task is runnable, so a delayed sync would fail the test.
     #[tokio::test(start_paused = true)]
-    async fn what_is_written_for_etcds_tools_after_a_while_is_synced_at_once() {
+    async fn wal_mirror_is_synced_immediately_after_idle_period() {
         let folder = tempfile::tempdir().unwrap();
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(8 << 20));

@@ -22,50 +22,50 @@ use crate::metrics::peers::PeerCounters;
 use crate::state::store::State;
 use crate::tls::Connector;
 
-/// What is known of a member.
+/// A peer's URL and metrics.
 struct Known {
     url: String,
     counters: PeerCounters,
 }
 
-/// Votes in a row without an answer after which a shared client begins anew. One is not enough: the first may have waited for a
-/// handshake over a long way.
+/// Number of consecutive vote requests without a response after which a shared client reconnects. More than one, because the
+/// first may have waited for a handshake on a high-latency link.
 const UNANSWERED_MAX: u32 = 2;
 
-/// A client that many use.
+/// A gRPC client that callers share.
 struct Shared {
     url: String,
     client: PeerClient<Line>,
-    /// Votes since the last one that was answered.
+    /// Vote requests sent since the last response.
     unanswered: u32,
 }
 
-/// Makes connections.
+/// Opens and caches connections to peers.
 #[derive(Clone)]
 pub struct Network {
     connector: Connector,
     pub(super) state: Arc<State>,
-    /// Where members are found now; one that moved is found again with the next message.
+    /// The current peers. A changed URL takes effect with the next message.
     members: Arc<Mutex<BTreeMap<u64, Known>>>,
     pub(super) metrics: Arc<Metrics>,
-    /// For what is asked now and then: votes must not wait for a handshake each time.
+    /// Cached clients for infrequent RPCs, so that votes do not need a handshake each time.
     clients: Arc<Mutex<BTreeMap<u64, Shared>>>,
-    /// For questions.
+    /// Pooled connections for unary requests.
     idle: Idle,
-    /// For questions to whoever cannot be called.
+    /// Reverse connections for unary requests to peers that cannot be dialed.
     offers: Offers,
-    /// The last other cluster that has called here.
+    /// ID of the last foreign cluster that connected, to avoid repeated warnings.
     foreign: Arc<AtomicU64>,
-    /// Whether this member leads and no quorum has answered it for a while.
+    /// Whether this member is the leader and has lost contact with a quorum.
     pub(super) cut_off: Arc<AtomicBool>,
-    /// Cancelled once the others say that this member is no longer one of them.
+    /// Cancelled when a peer reports that this member has been removed.
     pub(super) removed: CancellationToken,
-    /// Between two heartbeats.
+    /// The heartbeat interval.
     pub(super) interval: Duration,
 }
 
 impl Network {
-    /// With the identity of this member.
+    /// Creates the transport. `state` provides the member and cluster IDs.
     #[must_use]
     pub fn new(
         connector: Connector,
@@ -80,12 +80,13 @@ impl Network {
         Self { connector, state, members, metrics, clients, idle, offers, foreign, cut_off, removed, interval }
     }
 
-    /// Has followers told whether a quorum answers this leader: those that still hear it must not take it for one that works.
+    /// Sets the flag in outgoing appends that marks this leader as having lost its quorum, so that the followers it still reaches
+    /// do not treat it as healthy.
     pub fn set_cut_off(&self, is_cut_off: bool) {
         self.cut_off.store(is_cut_off, Ordering::Relaxed);
     }
 
-    /// Learns where the members are.
+    /// Updates the peers and their URLs from a membership.
     pub fn learn(&self, membership: &Membership) {
         let known = |(id, peer): (&u64, &Peer)| (*id, Known { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) });
         let others = membership.nodes().filter(|(id, _)| **id != self.state.member_id());
@@ -94,19 +95,19 @@ impl Network {
         *self.members.lock() = members;
     }
 
-    /// Where a peer is now.
+    /// A peer's current URL.
     #[must_use]
     pub(super) fn url_of(&self, member: u64) -> Option<String> {
         self.members.lock().get(&member).map(|known| known.url.clone())
     }
 
-    /// The counters of a peer, if it is one.
+    /// The counters of `member`; `None` if it is not a known peer.
     #[must_use]
     pub fn counters(&self, member: u64) -> Option<PeerCounters> {
         self.members.lock().get(&member).map(|known| known.counters.clone())
     }
 
-    /// Whether it is a peer, or this member has just joined and knows nobody yet: names that somebody made up must not fill the
+    /// Whether `member` is a known peer, or this member has just joined and has no peers yet. Keeps arbitrary IDs from exhausting
     /// memory.
     #[must_use]
     pub(super) fn may_know(&self, member: u64) -> bool {
@@ -114,13 +115,13 @@ impl Network {
         members.is_empty() || members.contains_key(&member)
     }
 
-    /// The cluster that this member is one of.
+    /// This member's cluster ID.
     pub(super) fn cluster(&self) -> u64 {
         self.state.cluster_id()
     }
 
-    /// Whether a caller belongs to another cluster, where somebody has named this member's address by mistake. A leader of theirs
-    /// would put its log in the place of this one's. Older members say 0.
+    /// Whether a caller belongs to another cluster that was misconfigured with this member's address. That cluster's leader would
+    /// overwrite this member's log. Older members send 0.
     pub(super) fn is_foreign(&self, cluster: u64) -> bool {
         let is_foreign = cluster != 0 && cluster != self.cluster();
         if is_foreign && self.foreign.swap(cluster, Ordering::Relaxed) != cluster {
@@ -134,24 +135,24 @@ impl Network {
         is_foreign
     }
 
-    /// The counters of whoever this member calls, which it may have heard of a moment ago.
+    /// The counters of a peer that this member dials, even if `learn` has not registered it yet.
     #[must_use]
     pub(super) fn counters_of(&self, member: u64) -> PeerCounters {
         self.counters(member).unwrap_or_else(|| self.metrics.peers.of(member))
     }
 
-    /// This member.
+    /// This member's ID.
     #[must_use]
     pub(super) fn own(&self) -> u64 {
         self.state.member_id()
     }
 
-    /// A connection of its own to a peer.
+    /// Opens a dedicated connection to a peer.
     pub(super) async fn connect(&self, url: &str) -> Result<crate::tls::Connection, IoError> {
         self.connector.connect(url).await
     }
 
-    /// Asks a peer something that is asked often.
+    /// Sends a unary request over the framed protocol, using a reverse connection if the peer cannot be dialed.
     pub async fn ask(&self, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
         match self.offers.ask(member, &question).await {
             Some(answer) => answer,
@@ -159,18 +160,18 @@ impl Network {
         }
     }
 
-    /// The same on connections that this member has made alone.
+    /// Like `ask`, but never uses a reverse connection.
     pub async fn ask_by_call(&self, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
         unary::ask(self, &self.idle, member, url, question).await
     }
 
-    /// What others offered.
+    /// The reverse connections that peers have opened.
     #[must_use]
     pub fn offers(&self) -> &Offers {
         &self.offers
     }
 
-    /// The client of a peer that all share who ask little.
+    /// The shared gRPC client for infrequent RPCs to a peer.
     #[must_use]
     pub fn shared_client(&self, member: u64, url: &str) -> PeerClient<Line> {
         let mut clients = self.clients.lock();
@@ -182,8 +183,8 @@ impl Network {
         client
     }
 
-    /// The shared client for a vote, which nobody waits for long enough to hear that its connection is lost: after some that were not
-    /// answered it is another one.
+    /// The shared client, for a vote request. Votes time out before a lost connection is detected, so the client is replaced
+    /// after `UNANSWERED_MAX` requests without a response.
     pub(super) fn voting_client(&self, member: u64, url: &str) -> PeerClient<Line> {
         let mut clients = self.clients.lock();
         if clients.get(&member).is_some_and(|shared| shared.unanswered >= UNANSWERED_MAX) {
@@ -197,14 +198,14 @@ impl Network {
         client
     }
 
-    /// A vote was answered.
+    /// Records a response to a vote request.
     pub(super) fn has_voted(&self, member: u64) {
         if let Some(shared) = self.clients.lock().get_mut(&member) {
             shared.unanswered = 0;
         }
     }
 
-    /// A client of a peer on a connection of its own.
+    /// A gRPC client with a dedicated connection to a peer.
     #[must_use]
     pub fn client(&self, member: u64, url: &str) -> PeerClient<Line> {
         PeerClient::new(Line::new(self.connector.channel(url), self, self.metrics.peers.of(member)))

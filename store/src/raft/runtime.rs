@@ -15,25 +15,25 @@ use futures::future::Either;
 use openraft::{AsyncRuntime, OptionalSend};
 use tokio::time::error::Elapsed;
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::ExtendableTimeout as Patient;
 
-/// openraft names it anew as a crate of its own, which it uses itself.
+/// openraft deprecates this path in favour of a separate crate, which it uses internally.
 #[allow(deprecated)]
 type Tokio = openraft::impls::TokioRuntime;
 
 thread_local! {
-    /// How long whoever is polled wants to be waited for.
+    /// The new timeout requested by the future that is being polled.
     static WANTED: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Lets the future that calls this have so much time from now on, whatever it was given.
+/// Resets the calling future's timeout to `time` from now, overriding the original one.
 pub fn wait(time: Duration) {
     WANTED.set(Some(time));
 }
 
-/// A future and its deadline, which it may put off.
+/// A timeout that the wrapped future can extend.
 pub struct ExtendableTimeout<T> {
     future: Pin<Box<T>>,
     deadline: Pin<Box<tokio::time::Timeout<Pending<Infallible>>>>,
@@ -54,7 +54,7 @@ impl<T: Future> Future for ExtendableTimeout<T> {
     }
 }
 
-/// Tokio with that.
+/// openraft's tokio runtime, with extendable timeouts.
 #[derive(Debug)]
 pub struct Runtime(Tokio);
 
@@ -92,7 +92,7 @@ impl AsyncRuntime for Runtime {
         Either::Right(ExtendableTimeout { future: Box::pin(future), deadline })
     }
 
-    /// Of what has a deadline of its own, often: it stays.
+    /// Absolute deadlines are used frequently and cannot be extended.
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
         Either::Left(Tokio::timeout_at(deadline, future))
     }
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_for_more_time_is_waited_for() {
+    async fn future_can_extend_its_timeout() {
         let second = Duration::from_secs(1);
         for (wanted, comes) in [(None, false), (Some(second * 2), true), (Some(second / 2), false)] {
             let answer = async {

@@ -20,13 +20,13 @@ use crate::service::core::Core;
 use crate::state::database::StateError;
 use crate::state::rocks::Budget;
 
-/// How long a member that was removed still answers, as etcd's do.
+/// How long a removed member keeps responding, as in etcd.
 const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
-/// How whoever wants to join is told that it is too old for the cluster. No other answer has this code.
+/// The status code returned to a joining member that is too old for the cluster. No other response uses it.
 pub const TOO_OLD: tonic::Code = tonic::Code::Aborted;
 
-/// The service.
+/// Handles gRPC requests from other members.
 pub struct PeerService {
     raft: Raft,
     core: Arc<Core>,
@@ -34,7 +34,7 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Over a running Raft.
+    /// Creates the service for a running Raft instance.
     #[must_use]
     pub fn new(engine: Engine, core: Arc<Core>, budget: Arc<Budget>) -> Self {
         Self { raft: engine.raft, core, budget }
@@ -51,7 +51,7 @@ fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// What a leader says.
+/// Converts a leader's append from protobuf.
 pub(super) fn to_append(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Config>, Malformed> {
     Ok(AppendEntriesRequest {
         vote: wire::to_vote(request.vote.as_ref())?,
@@ -86,7 +86,7 @@ impl PeerApi for PeerService {
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let request = request.into_inner();
-        // One that was removed would ask for ever.
+        // Otherwise a removed member would campaign forever.
         if request.vote.as_ref().is_some_and(|vote| self.core.state.is_removed(vote.candidate)) {
             return Err(Error::MemberRemoved.into());
         }
@@ -148,9 +148,9 @@ impl PeerApi for PeerService {
     }
 
     async fn members(&self, request: Request<pb::MembersRequest>) -> Result<Response<pb::MembersResponse>, Status> {
-        // A new member asks at once after it was added, perhaps elsewhere.
+        // A new member calls this right after it was added, possibly through another member.
         crate::service::read_index::wait(&self.core).await?;
-        // Decided here, so that builds which know of no versions hear it too.
+        // Checked on this side, so that builds without log versions are rejected too.
         let joining = Versions::new(self.core.state.versions().cluster, LogVersion::of(request.into_inner().log_version));
         joining.map_err(|why| Status::new(TOO_OLD, why.to_string()))?;
         let (_, membership) = self.core.state.applied();
@@ -178,7 +178,7 @@ impl PeerApi for PeerService {
     async fn removed(&self, request: Request<pb::RemovedRequest>) -> Result<Response<pb::RemovedResponse>, Status> {
         if request.into_inner().member == self.core.member_id {
             let removed = self.core.removed.clone();
-            // Whoever asked this member to remove itself still waits for its answer.
+            // Delay the shutdown: a client that requested the removal through this member is still waiting for its response.
             tokio::spawn(async move {
                 tokio::time::sleep(LAST_ANSWERS).await;
                 removed.cancel();

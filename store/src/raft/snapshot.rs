@@ -21,40 +21,40 @@ use crate::state::database::{Database, StateError};
 use crate::state::rocks::Budget;
 use crate::state::store::State;
 
-/// Where a snapshot is.
+/// The location of a snapshot's data.
 pub enum SnapshotHandle {
-    /// In a state that is open here and at least that new.
+    /// An open local state that is at least as new as the snapshot.
     Local(Arc<State>),
-    /// In a directory, complete and synced. It goes where consensus does not install it.
+    /// A complete, synced directory, which is deleted if Raft does not install it.
     Received(DirectoryGuard),
 }
 
 /// Why a snapshot could not be received.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// The sender speaks nonsense.
+    /// The stream violates the protocol.
     #[error("the snapshot stream is malformed: {0}")]
     Malformed(&'static str),
-    /// A part arrived damaged.
+    /// A chunk of the named file failed its checksum.
     #[error("a part of {0} arrived damaged")]
     Checksum(String),
     /// The disk failed.
     #[error("cannot store the snapshot")]
     Io(#[from] IoError),
-    /// The files make no state.
+    /// The files do not form a usable state.
     #[error("the snapshot's files are unusable")]
     State(#[from] StateError),
 }
 
 impl ReceiveError {
-    /// Whether the files arrived as they were sent, and are damaged.
+    /// Whether the files were transferred intact but are corrupt.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::State(error) if error.is_damage())
     }
 }
 
-/// A checkpoint that is being sent: part by part, as fast as they are asked for.
+/// A checkpoint being sent. Chunks are read on demand.
 pub struct Outgoing {
     folder: DirectoryGuard,
     header: Option<pb::SnapshotHeader>,
@@ -65,7 +65,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Makes a checkpoint, for a follower with the leader's vote. Blocks.
+    /// Creates a checkpoint. `vote` is the leader's vote, which a follower requires. Blocks.
     pub fn new(state: &State, vote: Option<&Vote>) -> Result<Self, StateError> {
         let mut outgoing = Self { folder: state.outgoing(), header: None, files: vec![], open: None, ended: false };
         state.database().checkpoint(outgoing.folder.path())?;
@@ -84,7 +84,7 @@ impl Outgoing {
         Ok(outgoing)
     }
 
-    /// The next part. Blocks on the disk.
+    /// Reads the next chunk. Blocks on the disk.
     pub fn part(&mut self) -> Result<Option<pb::SnapshotChunk>, IoError> {
         let part = match self.header.take() {
             Some(header) => Some(Part::Header(header)),
@@ -108,7 +108,7 @@ impl Outgoing {
         let length = file.read(&mut data)?;
         data.truncate(length);
         if length == 0 {
-            // An empty part, so that an empty file is made too.
+            // Each file ends with an empty chunk, so that empty files are created too.
             self.open = None;
         }
         Ok(Some(pb::SnapshotFile { name, checksum: crc32fast::hash(&data), data: data.into() }))
@@ -119,29 +119,29 @@ impl Outgoing {
 pub struct Incoming {
     folder: DirectoryGuard,
     budget: Arc<Budget>,
-    /// The newest version of the log that this member knows.
+    /// The newest log version that this member supports.
     own: LogVersion,
     vote: Option<Vote>,
     open: Option<(String, std::fs::File)>,
     complete: bool,
     begin: Instant,
-    /// Time that went into syncs.
+    /// Total time spent in fsync.
     syncing: Duration,
     metrics: Snapshots,
 }
 
 impl Incoming {
-    /// Into a new directory.
+    /// Starts receiving into a new directory.
     pub fn new(state: &State, budget: Arc<Budget>, metrics: Snapshots) -> Result<Self, ReceiveError> {
         let (folder, own, begin) = (state.incoming()?, state.versions().own, Instant::now());
         Ok(Self { folder, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
     }
 
-    /// Takes the next part. Blocks on the disk.
+    /// Processes the next chunk. Blocks on the disk.
     pub fn part(&mut self, chunk: pb::SnapshotChunk) -> Result<(), ReceiveError> {
         match chunk.part.ok_or(ReceiveError::Malformed("empty part"))? {
             Part::Header(header) => {
-                // Before any file: newer ones may look like damage, of which the sender would be told.
+                // Check the version first: files in a newer format could be misreported to the sender as corrupt.
                 Versions::new(LogVersion::of(header.version), self.own).map_err(StateError::from)?;
                 let vote = wire::to_vote(header.vote.as_ref());
                 self.vote = Some(vote.map_err(|_| ReceiveError::Malformed("no vote"))?);
@@ -192,14 +192,15 @@ impl Incoming {
         synced
     }
 
-    /// What was received: the sender's vote, what the files stand for, and where they are.
+    /// Verifies the received files and returns the sender's vote, the snapshot's metadata and its handle.
     pub fn finish(self) -> Result<(Vote, SnapshotMeta, SnapshotHandle), ReceiveError> {
         let vote = self.vote.ok_or(ReceiveError::Malformed("no header"))?;
         if !self.complete {
             return Err(ReceiveError::Malformed("it is truncated"));
         }
         let database = Database::open(self.folder.path(), &self.budget)?;
-        // Checksums of parts tell of the way alone. What has rotted on the sender's disk would be on two, and end a quorum at once.
+        // Chunk checksums cover only the transfer. Corruption on the sender's disk would spread to a second member and could cost
+        // the quorum.
         database.verify()?;
         let memory = database.load()?;
         drop(database);
@@ -215,7 +216,7 @@ mod tests {
     use crate::state::tests::Real;
 
     #[test]
-    fn a_snapshot_that_is_not_installed_leaves_nothing() {
+    fn uninstalled_snapshot_is_deleted_on_drop() {
         let (real, budget) = (Real::new(), Arc::new(Budget::new(4 << 20)));
         let state = real.state.clone().unwrap();
         let vote = Vote::new_committed(1, 1);

@@ -18,14 +18,14 @@ use super::network::Network;
 use crate::metrics::body::Counted;
 use crate::metrics::peers::PeerCounters;
 
-/// The header with the identifier of the member that asks.
+/// Header with the calling member's ID.
 pub(super) const MEMBER: &str = "kontiki-member";
-/// The header with the identifier of its cluster.
+/// Header with the calling member's cluster ID.
 const CLUSTER: &str = "kontiki-cluster";
 
 type Answering<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
 
-/// The end that asks.
+/// The client-side middleware.
 #[derive(Clone)]
 pub struct Line {
     channel: Channel,
@@ -35,7 +35,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// From this member over a channel to a peer.
+    /// Wraps a channel from this member to a peer.
     #[must_use]
     pub fn new(channel: Channel, network: &Network, counters: PeerCounters) -> Self {
         Self { channel, own: HeaderValue::from(network.own()), cluster: HeaderValue::from(network.cluster()), counters }
@@ -64,7 +64,7 @@ fn counted(request: Request<Body>, bytes: &prometheus_client::metrics::counter::
     request.map(|body| Body::new(Counted::new(body, bytes.clone())))
 }
 
-/// The end that answers.
+/// The server-side middleware, which also rejects requests from other clusters.
 #[derive(Clone)]
 pub struct Counting<S> {
     service: S,
@@ -72,7 +72,7 @@ pub struct Counting<S> {
 }
 
 impl<S> Counting<S> {
-    /// Over what answers.
+    /// Wraps a gRPC service.
     #[must_use]
     pub fn new(service: S, network: Network) -> Self {
         Self { service, network }
@@ -102,7 +102,7 @@ where
             return Box::pin(async { Ok(Status::failed_precondition("cluster ID mismatch").into_http()) });
         }
         let member = number(MEMBER);
-        // One that joins is not known yet, and names that somebody made up must not fill the memory.
+        // Unknown callers, such as joining members, are not counted, so that arbitrary IDs cannot exhaust memory.
         let Some(counters) = member.and_then(|member| self.network.counters(member)) else {
             return Box::pin(self.service.call(request));
         };

@@ -20,19 +20,19 @@ impl fmt::Display for Batch {
     }
 }
 
-/// Where a member is found.
+/// A member's entry in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// The name it was configured with; empty where it was added later.
+    /// The name in the initial cluster configuration; empty for members added later.
     pub name: String,
     /// Its peer URLs; the first one is used.
     pub urls: Vec<String>,
-    /// Only a promotion makes it a voter.
+    /// Whether the member stays a learner until it is explicitly promoted.
     pub learner: bool,
 }
 
 impl Peer {
-    /// The URL at which it is reached.
+    /// The first peer URL; empty if there is none.
     #[must_use]
     pub fn url(&self) -> &str {
         self.urls.first().map_or("", String::as_str)
@@ -40,7 +40,7 @@ impl Peer {
 }
 
 openraft::declare_raft_types!(
-    /// The types of our Raft. Results do not travel through it: see `service::propose`.
+    /// openraft's type parameters. Proposal results bypass openraft: see `service::propose`.
     pub Config:
         D = Batch,
         R = (),
@@ -49,23 +49,23 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::Runtime,
 );
 
-/// openraft over our state machine; all others have [`super::engine::Engine`].
+/// The openraft handle. Code outside `raft` uses [`super::engine::Engine`].
 pub(super) type Raft = openraft::Raft<Config, super::machine::Machine>;
 /// Position in the log.
 pub type LogId = openraft::type_config::alias::LogIdOf<Config>;
 /// Term and member of a leader; totally ordered along the log.
 pub type LeaderId = openraft::type_config::alias::CommittedLeaderIdOf<Config>;
-/// A vote.
+/// A term and candidate, and whether a quorum has granted the vote.
 pub type Vote = openraft::type_config::alias::VoteOf<Config>;
 /// A log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Config>;
-/// What an entry carries.
+/// An entry's payload: blank, a batch or a membership.
 pub type Payload = openraft::EntryPayload<Batch, u64, Peer>;
 /// Members and voters.
 pub type Membership = openraft::Membership<u64, Peer>;
-/// Members and voters, with where that stands in the log.
+/// A membership and the ID of the log entry that set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Config>;
-/// What a snapshot stands for.
+/// The last log ID and the membership that a snapshot includes.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Config>;
 /// A snapshot with its handle.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<Config, super::snapshot::SnapshotHandle>;

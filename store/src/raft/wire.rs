@@ -7,49 +7,49 @@ use openraft::EntryPayload;
 
 use super::types::{Batch, Entry, LeaderId, LogId, Membership, Peer, StoredMembership, Vote};
 
-/// A message that says something impossible.
+/// A message with a missing or invalid field.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed message: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// To the wire.
+/// Converts a log ID to protobuf.
 #[must_use]
 pub fn log_id(id: &LogId) -> pb::LogId {
     pb::LogId { term: id.leader_id.term, leader: id.leader_id.node_id, index: id.index }
 }
 
-/// From the wire.
+/// Converts a log ID from protobuf.
 #[must_use]
 pub fn to_log_id(id: &pb::LogId) -> LogId {
     LogId { leader_id: LeaderId { term: id.term, node_id: id.leader }, index: id.index }
 }
 
-/// To the wire.
+/// Converts a vote to protobuf.
 #[must_use]
 pub fn vote(vote: &Vote) -> pb::Vote {
     pb::Vote { term: vote.leader_id.term, candidate: vote.leader_id.node_id, committed: vote.committed }
 }
 
-/// From the wire.
+/// Converts a vote from protobuf. Fails if it is missing.
 pub fn to_vote(vote: Option<&pb::Vote>) -> Result<Vote, Malformed> {
     let vote = vote.ok_or(Malformed("no vote"))?;
     let leader_id = LeaderId { term: vote.term, node_id: vote.candidate };
     Ok(Vote { leader_id, committed: vote.committed })
 }
 
-/// To the wire.
+/// Converts a member to protobuf.
 #[must_use]
 pub fn member(id: u64, peer: &Peer) -> pb::Member {
     pb::Member { id, name: peer.name.clone(), peer_urls: peer.urls.clone(), learner: peer.learner }
 }
 
-/// From the wire.
+/// Converts a member from protobuf, dropping its ID.
 #[must_use]
 pub fn to_peer(member: &pb::Member) -> Peer {
     Peer { name: member.name.clone(), urls: member.peer_urls.clone(), learner: member.learner }
 }
 
-/// To the wire.
+/// Converts a membership to protobuf.
 #[must_use]
 pub fn membership(membership: &Membership) -> pb::Membership {
     let configurations = membership.get_joint_config().iter();
@@ -59,7 +59,7 @@ pub fn membership(membership: &Membership) -> pb::Membership {
     }
 }
 
-/// From the wire.
+/// Converts a membership from protobuf and validates it.
 pub fn to_membership(membership: &pb::Membership) -> Result<Membership, Malformed> {
     let configurations: Vec<BTreeSet<u64>> =
         membership.configurations.iter().map(|voters| voters.ids.iter().copied().collect()).collect();
@@ -70,19 +70,19 @@ pub fn to_membership(membership: &pb::Membership) -> Result<Membership, Malforme
     Membership::new(configurations, members).map_err(|_| Malformed("membership"))
 }
 
-/// To the wire.
+/// Converts a membership and its log ID to protobuf.
 #[must_use]
 pub fn stored_membership(stored: &StoredMembership) -> pb::StoredMembership {
     pb::StoredMembership { log_id: stored.log_id().as_ref().map(log_id), membership: Some(membership(stored.membership())) }
 }
 
-/// From the wire.
+/// Converts a membership and its log ID from protobuf.
 pub fn to_stored_membership(stored: &pb::StoredMembership) -> Result<StoredMembership, Malformed> {
     let membership = stored.membership.as_ref().map(to_membership).transpose()?.unwrap_or_default();
     Ok(StoredMembership::new(stored.log_id.as_ref().map(to_log_id), membership))
 }
 
-/// To the wire.
+/// Converts a log entry to protobuf.
 #[must_use]
 pub fn entry(entry: &Entry) -> pb::Entry {
     let payload = match &entry.payload {
@@ -93,7 +93,7 @@ pub fn entry(entry: &Entry) -> pb::Entry {
     pb::Entry { id: Some(log_id(&entry.log_id)), payload }
 }
 
-/// From the wire.
+/// Converts a log entry from protobuf.
 pub fn to_entry(entry: pb::Entry) -> Result<Entry, Malformed> {
     let log_id = to_log_id(entry.id.as_ref().ok_or(Malformed("entry without position"))?);
     let payload = match entry.payload {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_survive_the_wire() {
+    fn entries_round_trip_through_protobuf() {
         let id = LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 7 };
         let peers = BTreeMap::from([(1, Peer { name: "a".into(), urls: vec!["https://a:2380".into()], learner: true })]);
         let membership = Membership::new(vec![BTreeSet::from([1])], peers).unwrap();

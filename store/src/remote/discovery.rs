@@ -11,31 +11,31 @@ use super::Remote;
 use crate::error::Error;
 use crate::kv::Kv;
 
-/// Time between two looks at who has come.
+/// Interval for polling the registered members.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why there is no cluster to begin.
+/// Why discovery failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
-    /// Nobody said how large it is.
+    /// The cluster size is not configured at this key.
     #[error("discovery: size key not found: put the number of members at {0}")]
     NoSize(String),
-    /// Its size is no number of members.
+    /// The configured size is not a positive integer.
     #[error("discovery: size key is bad: {0:?}")]
     BadSize(String),
-    /// As many members came before.
+    /// Enough other members registered first.
     #[error("discovery: cluster is full")]
     Full,
-    /// The other cluster refuses to answer.
+    /// A request to the discovery cluster failed.
     #[error("discovery: {0}")]
     Store(#[from] Error),
 }
 
-/// A member that came: when, under which key, and its name and URLs.
+/// A registration: its create revision, its key, and the member's name and URLs.
 type Came = (i64, String, String);
 
 impl Remote {
-    /// Writes down a member, `NAME=URL,...`, and waits for the others. Returns all of them in that form.
+    /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members in the same format.
     pub async fn discover(&self, token: &str, member_id: u64, own: &str) -> Result<String, DiscoveryError> {
         let folder = format!("/_etcd/registry/{token}");
         let size = self.size_of(format!("{folder}/_config/size")).await?;
@@ -59,7 +59,7 @@ impl Remote {
 
     async fn came(&self, folder: &str) -> Result<Vec<Came>, Error> {
         let mut end = folder.as_bytes().to_vec();
-        // The letter after the slash: all keys that begin with the folder.
+        // Incrementing the trailing slash gives the end of the prefix range.
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
@@ -70,7 +70,7 @@ impl Remote {
     }
 }
 
-/// Once enough have come: those that came first, or that the one with this key is not among them.
+/// The first `size` members to register, or `Full` if the key `own` is not among them. `None` until enough have registered.
 fn first(mut came: Vec<Came>, size: usize, own: &str) -> Option<Result<String, DiscoveryError>> {
     came.sort_unstable();
     came.truncate(size);
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_that_came_first_are_the_cluster() {
+    fn earliest_registered_members_form_the_cluster() {
         let came = |members: &[(i64, &str)]| -> Vec<Came> {
             members.iter().map(|(revision, name)| (*revision, (*name).to_owned(), format!("{name}=http://{name}"))).collect()
         };

@@ -11,36 +11,36 @@ use tonic::transport::Channel;
 
 use crate::tls::Connector;
 
-/// Pause after every member has failed once, and the longest.
+/// Initial and maximum backoff, applied once every member has failed.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// One member's turn.
+/// The currently selected member's connections. `number` increases with each failover.
 #[derive(Clone)]
 pub(super) struct ActiveMember {
     number: u64,
-    /// For questions that have one answer.
+    /// For unary calls.
     pub(super) calls: Channel,
-    /// For watches: a consumer that does not read takes room on its connection.
+    /// Watches have their own connection, because a stalled consumer uses up its flow-control window.
     pub(super) watches: Channel,
 }
 
-/// URLs, each with the way there.
+/// Member URLs, each with its connector.
 pub(super) type Members = Vec<(String, Connector)>;
 
-/// The members, and whose turn it is.
+/// The known members and the active one.
 pub(super) struct Endpoints {
     members: RwLock<Members>,
     turn: watch::Sender<ActiveMember>,
 }
 
 impl Endpoints {
-    /// Begins with any of them, so that several callers do not all ask the same. There must be one.
+    /// Starts with a random member, to spread clients across the cluster. `members` must not be empty.
     pub(super) fn new(members: Members) -> Self {
         let first = turn(&members, rand::random_range(0..members.len().max(1)) as u64);
         Self { members: RwLock::new(members), turn: watch::Sender::new(first) }
     }
 
-    /// Other members from now on, if there are any; whose turn it is keeps it. Returns whether something changed.
+    /// Replaces the member list, unless `members` is empty. The active member stays active. Returns whether the list changed.
     pub(super) fn replace(&self, members: Members) -> bool {
         let urls = |members: &Members| members.iter().map(|(url, _)| url.clone()).collect::<BTreeSet<_>>();
         let mut known = self.members.write();
@@ -51,12 +51,12 @@ impl Endpoints {
         is_new
     }
 
-    /// Who is asked now.
+    /// The active member.
     pub(super) fn turn(&self) -> ActiveMember {
         self.turn.borrow().clone()
     }
 
-    /// Ends a turn, if nobody has done so yet.
+    /// Fails over from `failed` to the next member, unless another caller already has.
     pub(super) fn give_up(&self, failed: &ActiveMember) {
         self.turn.send_if_modified(|now| {
             let is_its_turn = now.number == failed.number;
@@ -67,21 +67,21 @@ impl Endpoints {
         });
     }
 
-    /// Waits until a turn is over.
+    /// Completes on failover from `begun`.
     pub(super) fn over(&self, begun: &ActiveMember) -> impl Future<Output = ()> + Send + 'static + use<> {
         let (number, mut turns) = (begun.number, self.turn.subscribe());
         async move {
-            // Once nobody is left to ask, the turn is over too.
+            // Also completes if the `Endpoints` is dropped.
             drop(turns.wait_for(|now| now.number != number).await);
         }
     }
 
-    /// Whether every member was asked in vain.
+    /// Whether `failures` consecutive failures mean that every member has been tried.
     pub(super) fn all_failed(&self, failures: u32) -> bool {
         failures as usize >= self.members.read().len()
     }
 
-    /// How long to wait after so many failures in a row: not at all while there is somebody who was not asked.
+    /// The jittered backoff after `failures` consecutive failures; zero until every member has been tried.
     pub(super) fn pause(&self, failures: u32) -> Duration {
         pause(failures, self.members.read().len()).mul_f64(rand::random_range(0.5..1.5))
     }
@@ -105,14 +105,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_is_asked_before_anybody_waits() {
+    fn backoff_starts_only_after_all_members_have_failed() {
         let pauses = |members| [0, 1, 2, 3, 5, 6, 9, 40].map(|failures| pause(failures, members).as_millis());
         assert_eq!(pauses(3), [0, 0, 0, 50, 50, 100, 200, 1000]);
         assert_eq!(pauses(1), [0, 50, 100, 200, 800, 1000, 1000, 1000]);
     }
 
     #[tokio::test]
-    async fn other_members_are_asked_once_the_turn_is_over() {
+    async fn replacing_members_keeps_the_active_one() {
         let connector = Connector::new(None).unwrap();
         let members = |urls: &[&str]| urls.iter().map(|url| ((*url).to_owned(), connector.clone())).collect::<Vec<_>>();
         let endpoints = Endpoints::new(members(&["http://a:1"]));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_turn_ends_once_however_many_have_failed_in_it() {
+    async fn repeated_failures_of_one_member_cause_one_failover() {
         let connector = Connector::new(None).unwrap();
         let members = ["http://a:1", "http://b:1"].map(|url| (url.to_owned(), connector.clone()));
         let endpoints = Endpoints::new(members.to_vec());

@@ -9,12 +9,12 @@ use tokio::sync::watch;
 use super::endpoints::{ActiveMember, Endpoints};
 use crate::kv::Leadership;
 
-/// Time between two questions.
+/// Interval between health checks.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A member that takes longer to answer is no help: more than an election, and more than a moment of much work.
+/// Health check timeout: longer than an election or a brief load spike.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Asks again and again, as long as anybody wants to know.
+/// Polls the active member and publishes the leader on `known`, until all receivers are dropped.
 pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leadership>) {
     let mut failures = 0;
     loop {
@@ -31,7 +31,7 @@ pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leade
                 endpoints.pause(failures)
             }
         };
-        // One that fails is no news while another may answer.
+        // Report the leader as lost only after every member has failed.
         if seen.is_some() || endpoints.all_failed(failures) {
             let seen = seen.unwrap_or_default();
             known.send_if_modified(|known| std::mem::replace(known, seen) != seen);
@@ -44,10 +44,10 @@ pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leade
     }
 }
 
-/// What a member knows of the leader, if it knows one.
+/// The leader that a member reports, if any.
 async fn leadership(turn: &ActiveMember) -> Option<Leadership> {
     let status = MaintenanceClient::new(turn.calls.clone()).status(pb::StatusRequest {}).await.ok()?.into_inner();
-    // Whoever is beside no member is beside the leader as much as anybody.
+    // A remote client is not co-located with any member, so it reports the leader as its local member.
     (status.leader != 0).then_some(Leadership {
         member_id: status.leader,
         leader_id: Some(status.leader),

@@ -37,16 +37,16 @@ use crate::{
     tls::{ClientFiles, Connector, TlsError},
 };
 
-/// Why a store cannot be used.
+/// Why a remote store client or proxy cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteError {
-    /// No member is named.
+    /// The endpoint list is empty.
     #[error("no store endpoints were given")]
     Nobody,
-    /// A URL names no place.
+    /// An endpoint URL is invalid.
     #[error("{0:?}")]
     Url(String, #[source] UrlError),
-    /// A certificate or authorities cannot be used.
+    /// A certificate or CA bundle cannot be used.
     #[error("cannot set up TLS for the store or its clients")]
     Tls(#[from] TlsError),
     /// An address cannot be listened on.
@@ -54,7 +54,7 @@ pub enum RemoteError {
     Listen(#[from] BindError),
 }
 
-/// A cluster on other machines. Cheap to clone.
+/// A client for a remote cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Remote {
     endpoints: Arc<Endpoints>,
@@ -63,7 +63,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Begins to follow a cluster; whether anybody answers shows later.
+    /// Creates a client and starts its health checks. Connects lazily, so unreachable members are not an error here.
     pub fn new(urls: &[String], files: &ClientFiles) -> Result<Self, RemoteError> {
         let members = members(urls, files)?;
         if members.is_empty() {
@@ -75,12 +75,13 @@ impl Remote {
         Ok(Self { endpoints, read_index: Arc::default(), leadership })
     }
 
-    /// Asks for the members' own URLs again and again, so that those are known that came since. Ends with the caller.
+    /// Periodically refreshes the endpoints from the members' advertised client URLs, to discover new members. Runs until the
+    /// future is dropped.
     pub async fn follow_members(&self, interval: Duration, files: &ClientFiles) {
         loop {
             tokio::time::sleep(interval).await;
             let Ok(answer) = self.member_list().await else { continue };
-            // Nobody can ask one that has not started.
+            // Unstarted members have no client URLs and so are skipped.
             let urls: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             let changed = members(&urls, files).map(|members| self.endpoints.replace(members));
             match changed {
@@ -92,7 +93,7 @@ impl Remote {
     }
 }
 
-/// The way to each URL.
+/// Pairs each URL with a plaintext or TLS connector.
 fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError> {
     let (clear, mut secure) = (Connector::new(None)?, None);
     let mut members = Vec::with_capacity(urls.len());
@@ -150,7 +151,7 @@ impl Kv for Remote {
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        // Renewing twice is renewing.
+        // Renewal is idempotent, so it is retried like a read.
         self.endpoints.ask(READ, pb::LeaseKeepAliveRequest { id }, renew).await
     }
 
@@ -174,11 +175,11 @@ impl Kv for Remote {
         self.endpoints.ask(READ, pb::StatusRequest {}, send).await
     }
 
-    /// Every revision of etcd's comes with an event. So whoever watches all keys has only to wait for this revision, and
-    /// needs no notes of progress, which etcd before 3.4.31 and 3.5.13 sends ahead of the events that they speak of.
+    /// Every etcd revision has an event, so a watcher of all keys only has to wait for the returned revision. It needs no
+    /// progress notifications, which etcd before 3.4.31 and 3.5.13 may send ahead of the events that they cover.
     async fn read_index(&self) -> Result<i64, Error> {
         let endpoints = Arc::clone(&self.endpoints);
-        // A key that nobody has: the answer's header is what matters.
+        // Read an unused key: only the response header matters.
         let nothing = pb::RangeRequest { key: "\0".into(), count_only: true, ..pb::RangeRequest::default() };
         let ask = move || async move {
             let answer = endpoints.ask(READ, nothing, async |turn, request| kv(turn).range(request).await).await?;
@@ -192,7 +193,7 @@ impl Kv for Remote {
     }
 }
 
-/// One renewal on a stream of its own.
+/// Renews a lease once, on a new keep-alive stream.
 async fn renew(
     turn: ActiveMember,
     request: Request<pb::LeaseKeepAliveRequest>,

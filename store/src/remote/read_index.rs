@@ -11,14 +11,14 @@ use tokio::sync::Semaphore;
 
 use crate::error::Error;
 
-/// Questions that are under way at once; whoever comes later shares the next.
+/// Maximum number of requests in flight. Later callers share the next request.
 const UNDER_WAY_MAX: usize = 4;
 
 type Answer = Shared<BoxFuture<'static, Result<i64, Error>>>;
 
-/// Questions that are asked or about to be.
+/// Coalesces concurrent revision requests.
 pub(super) struct ReadIndex {
-    /// The next question. It goes out after everybody who shares it has come.
+    /// The next request. Callers can join it only until it is sent.
     next: Arc<Mutex<Option<Answer>>>,
     under_way: Arc<Semaphore>,
 }
@@ -30,7 +30,7 @@ impl Default for ReadIndex {
 }
 
 impl ReadIndex {
-    /// An answer to a question that goes out after this call.
+    /// Returns the result of a request that is sent after this call starts.
     pub(super) async fn get<F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Result<i64, Error>
     where
         F: Future<Output = Result<i64, Error>> + Send + 'static,
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn many_share_a_question_that_goes_out_after_they_have_come() {
+    async fn concurrent_callers_share_a_request_sent_after_they_joined() {
         let (index, asked) = (ReadIndex::default(), Arc::new(AtomicI64::new(0)));
         let get = async || {
             let (asked, before) = (Arc::clone(&asked), asked.load(Ordering::SeqCst));

@@ -29,14 +29,14 @@ use crate::kv::Kv;
 use crate::socket::{Bound, Listener};
 use crate::tls::{self, Callers, Connection, TlsFiles};
 
-/// How long a member that was given up may still take to answer.
+/// Grace period for a member's response after failing over from it.
 const LAST_WORD: Duration = Duration::from_secs(1);
-/// What clients hear when a member is gone; they ask again, as when they had asked it themselves.
+/// Error message for a call whose member failed. Clients retry as they would on a direct connection.
 const GONE: &str = "the member serving this call is unavailable";
-/// Paths that tell whether a member answers.
+/// Paths of the health check, which succeeds if a member responds.
 const HEALTH: [&str; 2] = ["/health", "/proxy/health"];
 
-/// An address that leads to a cluster.
+/// A listener that proxies calls to a cluster.
 pub struct Relay {
     remote: Remote,
     listener: Listener,
@@ -44,19 +44,19 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Takes the address; clients wait until it serves.
+    /// Binds the address. Connections wait in the backlog until `serve` is called.
     pub async fn bind(remote: Remote, address: &Address, identity: Option<&TlsFiles>) -> Result<Self, RemoteError> {
         let config = identity.map(tls::server_config).transpose()?;
         let listener = Bound::to(address).await?.listen().map_err(crate::socket::BindError::from)?;
         Ok(Self { remote, listener, config })
     }
 
-    /// Where it is.
+    /// The bound address.
     pub fn address(&self) -> std::io::Result<Address> {
         self.listener.address()
     }
 
-    /// Serves clients until it is told to end.
+    /// Serves clients until `stop` is cancelled.
     pub async fn serve(self, stop: CancellationToken) {
         let Self { remote, listener, config } = self;
         let mut builder = Builder::new(TokioExecutor::new());
@@ -77,7 +77,7 @@ async fn converse(builder: Builder<TokioExecutor>, connection: Connection, remot
         async move { Ok::<_, Infallible>(remote.answer(request).await) }
     });
     tokio::select! {
-        // Whoever goes away need not say so.
+        // Connection errors are ignored: clients may disconnect abruptly.
         ended = builder.serve_connection(TokioIo::new(connection), answer) => drop(ended),
         () = stop.cancelled() => {}
     }
@@ -101,7 +101,7 @@ impl Remote {
         crate::etcd::page(status, "application/json", text)
     }
 
-    /// Asks the member whose turn it is, and the next one where there was no connection.
+    /// Forwards a call to the active member, and retries on the next one if nothing was sent.
     async fn lead_on(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let kept = Arc::new(Mutex::new(Some(Body::new(body))));
@@ -130,7 +130,7 @@ impl Remote {
         }
     }
 
-    /// What a call comes to, unless its member is given up before.
+    /// Awaits a call. Returns `None` if it is still pending `LAST_WORD` after a failover from its member.
     async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
         let mut calling = std::pin::pin!(calling);
         tokio::select! {
@@ -147,7 +147,7 @@ async fn call(mut channel: tonic::transport::Channel, request: Request<Body>) ->
     channel.call(request).await
 }
 
-/// A request's body, which comes back to its owner if nobody has begun to read it.
+/// A request body that is returned to `owner` on drop if it was never polled, so that the call can be retried.
 struct Lent {
     body: Option<Body>,
     is_begun: bool,
@@ -172,7 +172,7 @@ impl Drop for Lent {
     }
 }
 
-/// An answer that ends with its member's turn: a watch would otherwise wait for ever for one that went without a word.
+/// A response body that ends on failover. Otherwise a watch on a member that failed silently would hang forever.
 struct Answer {
     body: Body,
     over: Pin<Box<dyn Future<Output = ()> + Send>>,

@@ -10,34 +10,33 @@ use tonic::{Code, Request, Response, Status, metadata::MetadataValue};
 use super::endpoints::{ActiveMember, Endpoints};
 use crate::error::Error;
 
-/// How long a member that was given up may still take to say what became of a change.
+/// Grace period for a write's response after failing over from its member.
 const LAST_WORD: Duration = Duration::from_millis(500);
 
-/// What may be done with a question.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryPolicy {
-    /// Whether it may be asked twice.
+    /// Whether the request is idempotent.
     pub(super) repeatable: bool,
-    /// After which time the caller is told that there is no answer.
+    /// Overall timeout, including retries.
     pub(super) deadline: Duration,
 }
 
-/// For what changes nothing. Long lists take their time.
+/// For reads. The timeout allows for large lists.
 pub(super) const READ: RetryPolicy = RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
-/// For changes: etcd itself gives up after seven seconds.
+/// For writes. The timeout exceeds etcd's own, which is seven seconds.
 pub(super) const WRITE: RetryPolicy = RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
 
-/// What follows from a failure.
+/// How to handle a failed attempt.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// The caller is told.
+    /// Return this error to the caller.
     Tell(Error),
-    /// It is another member's turn.
+    /// Fail over and retry.
     AskAnother,
 }
 
 impl Endpoints {
-    /// Asks until there is an answer.
+    /// Sends a request, failing over and retrying as `manner` allows.
     pub(super) async fn ask<Q: Clone, A, F>(
         &self,
         manner: RetryPolicy,
@@ -52,7 +51,7 @@ impl Endpoints {
         loop {
             let turn = self.turn();
             let mut request = Request::new(question.clone());
-            // A member without a leader says so at once, instead of keeping the question.
+            // Makes a member without a leader fail fast instead of holding the request.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
             let answer = self.attempt(&turn, manner, send(turn.clone(), request));
             let failure = match tokio::time::timeout_at(deadline, answer).await {
@@ -84,7 +83,8 @@ impl Endpoints {
             answer = &mut answer => return answer,
             () = self.over(turn) => {}
         }
-        // Others have found that this member is gone. Whether a change was sent shows at once, or never.
+        // Another task has failed over from this member. Wait briefly for a write's outcome, which arrives promptly or not at
+        // all.
         let patience = if manner.repeatable { Duration::ZERO } else { LAST_WORD };
         let lost = |_| Err(Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()));
         tokio::time::timeout(patience, answer).await.unwrap_or_else(lost)
@@ -95,7 +95,7 @@ fn verdict(failure: &Status, repeatable: bool) -> Verdict {
     if was_not_sent(failure) {
         return Verdict::AskAnother;
     }
-    // What has a source was found out on this side: the connection is gone, or what came is no answer.
+    // A status with a source was generated locally: the connection was lost or the response was invalid.
     if failure.source().is_some() {
         return if repeatable { Verdict::AskAnother } else { Verdict::Tell(Error::TimeoutConnectionLost) };
     }
@@ -115,15 +115,15 @@ fn verdict(failure: &Status, repeatable: bool) -> Verdict {
     }
 }
 
-/// Whether there was no connection on which a request could have gone out.
+/// Whether connecting failed, so that the request cannot have been sent.
 fn was_not_sent(failure: &Status) -> bool {
     std::iter::successors(failure.source(), |error| (*error).source()).any(|error| error.is::<tonic::ConnectError>())
 }
 
-/// What a member has said.
+/// Converts a status returned by a member to a store error.
 pub(super) fn error(failure: &Status) -> Error {
     match (Error::from_message(failure.message()), failure.code()) {
-        // Beyond its bound for messages a member never comes to look at the request.
+        // gRPC rejects an oversized message before the member's own size check runs.
         (Error::Internal(message), Code::ResourceExhausted) if message.contains("larger than max") => Error::RequestTooLarge,
         (Error::Internal(_), Code::DeadlineExceeded) => Error::Timeout,
         (error, _) => error,
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_sent_again_only_if_it_had_no_effect() {
+    fn write_is_retried_only_if_it_had_no_effect() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let unreachable = || Status::from_error(tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into());
         let broken = || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grpc_refuses_has_etcds_name() {
+    fn grpc_errors_map_to_etcd_errors() {
         let large = Status::resource_exhausted("grpc: received message larger than max (3000000 vs. 2097152)");
         assert_eq!(error(&large), Error::RequestTooLarge);
         assert_eq!(error(&Status::deadline_exceeded("context deadline exceeded")), Error::Timeout);

@@ -15,16 +15,16 @@ use crate::{
     limits::{CLIENT_ANSWER_BYTES_MAX, WATCH_QUEUE_MAX},
 };
 
-/// A stream on which a watch has begun.
+/// A watch stream whose create response has been received.
 struct Begun {
     turn: ActiveMember,
-    /// The watch lives as long as there may be more requests.
+    /// Keeps the request stream, and with it the watch, open.
     _requests: mpsc::Sender<pb::WatchRequest>,
     answers: Streaming<pb::WatchResponse>,
     refusal: Option<Error>,
 }
 
-/// Begins a watch.
+/// Creates a watch and spawns a task that forwards its responses.
 pub(super) async fn start(
     endpoints: &Endpoints,
     create: pb::WatchCreateRequest,
@@ -59,14 +59,14 @@ async fn begin(turn: ActiveMember, request: Request<pb::WatchCreateRequest>) -> 
     Ok(Response::new(Begun { turn, _requests: requests, answers, refusal }))
 }
 
-/// Why a watch was not begun: the reason may be an error of gRPC as Go prints it.
+/// Parses the cancel reason of a rejected watch, which may be a gRPC error in Go's format.
 fn refusal(reason: &str) -> Error {
     Error::from_message(reason.split_once(" desc = ").map_or(reason, |(_, message)| message))
 }
 
 async fn pass_on(mut begun: Begun, sender: &mpsc::Sender<pb::WatchResponse>) {
     loop {
-        // Nothing is taken from the stream before there is room for it.
+        // Reserve channel capacity before reading, to apply backpressure to the stream.
         let Ok(room) = sender.reserve().await else { return };
         let Ok(Some(response)) = begun.answers.message().await else { return };
         let ended = response.canceled;
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_has_its_reason() {
+    fn cancel_reason_is_parsed_into_an_error() {
         assert_eq!(refusal("rpc error: code = PermissionDenied desc = etcdserver: permission denied"), Error::PermissionDenied);
         assert_eq!(refusal("etcdserver: mvcc: required revision has been compacted"), Error::Compacted);
     }

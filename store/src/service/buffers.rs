@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::core::Core;
 
-/// How often the buffers are looked at.
+/// Interval between checks of the write buffers.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Buffers that a member may keep while it rests.
+/// Buffered bytes that an idle member may keep.
 const RESTING_BYTES: usize = 4 << 20;
-/// Who writes more than this between two looks does not rest.
+/// A member is idle if its buffered bytes change by less than this between two checks.
 const RESTING_GROWTH_BYTES: usize = 1 << 20;
 
-/// Writes the buffers of a member that has had its load, and gives their memory back.
+/// Flushes the write buffers once the load has ended, to release their memory.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_written_once_they_are_large_and_hardly_grow() {
+    fn buffers_are_flushed_when_large_and_barely_growing() {
         let megabytes = |number: usize| number << 20;
         assert!(is_load_over(megabytes(9), megabytes(9) + 5_000));
         assert!(!is_load_over(megabytes(9), megabytes(11)), "the load goes on");

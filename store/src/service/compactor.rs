@@ -13,19 +13,19 @@ use super::options::AutoCompaction;
 use super::propose;
 use crate::auth::Caller;
 
-/// How often the number of revisions is looked at: etcd's interval.
+/// Check interval in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Revisions are noted this often within a period.
+/// Number of revision samples per retention period.
 const NOTES: u32 = 10;
 
-/// Which revisions there were when.
+/// Timestamped revision samples.
 #[derive(Debug, Default)]
 struct Notes {
     seen: VecDeque<(Instant, i64)>,
 }
 
 impl Notes {
-    /// Notes the revision of now; returns the one up to which everything is older than the period.
+    /// Records the current revision, and removes the samples that are at least `period` old. Returns the newest of those.
     fn note(&mut self, now: Instant, revision: i64, period: Duration) -> Option<i64> {
         self.seen.push_back((now, revision));
         let mut old = None;
@@ -39,16 +39,16 @@ impl Notes {
     }
 }
 
-/// How long between two looks.
+/// The interval between compaction checks.
 fn interval(mode: AutoCompaction) -> Duration {
     match mode {
-        // An hour at most, as etcd does.
+        // As in etcd, the period is capped at one hour for this purpose.
         AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / NOTES).max(Duration::from_millis(10)),
         AutoCompaction::Revision(_) => REVISION_INTERVAL,
     }
 }
 
-/// Compacts while this member leads.
+/// Compacts periodically while this member is the leader.
 pub async fn run(core: Arc<Core>, mode: AutoCompaction) {
     let mut interval = tokio::time::interval(interval(mode));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_older_than_the_period_goes() {
+    fn revisions_older_than_the_period_are_selected() {
         let mut notes = Notes::default();
         let begin = Instant::now();
         let period = Duration::from_secs(100);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn short_periods_are_looked_at_often() {
+    fn check_interval_scales_with_the_period() {
         assert_eq!(interval(AutoCompaction::Periodic(Duration::from_secs(10))), Duration::from_secs(1));
         assert_eq!(interval(AutoCompaction::Periodic(Duration::from_secs(36_000))), Duration::from_secs(360));
         assert_eq!(interval(AutoCompaction::Revision(5)), REVISION_INTERVAL);

@@ -7,15 +7,15 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// in between, on another thread, a deposed leader could send its successor's commit index.
 const WORKER_THREADS: usize = 1;
 
-/// The runtime. It must not wait for its tasks on another runtime's threads, so one that is dropped
-/// without having been taken leaves them to end by themselves.
+/// The Raft runtime. Waiting for its tasks is not allowed on another runtime's threads, so dropping it without calling `take`
+/// shuts it down in the background.
 pub(super) struct Consensus {
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
 }
 
 impl Consensus {
-    /// Starts its threads.
+    /// Starts a dedicated runtime.
     pub(super) fn start() -> std::io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKER_THREADS)
@@ -29,17 +29,17 @@ impl Consensus {
         Ok(Self { runtime: Mutex::new(Some(runtime)), handle })
     }
 
-    /// The runtime of the caller, who ends it.
+    /// Uses the caller's runtime, which the caller shuts down.
     pub(super) fn of_caller() -> Self {
         Self { runtime: Mutex::new(None), handle: Handle::current() }
     }
 
-    /// The way to start tasks on it.
+    /// A handle for spawning tasks.
     pub(super) fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// The runtime itself, to whoever ends it; once.
+    /// Takes ownership of the runtime for shutdown. Returns it at most once.
     pub(super) fn take(&self) -> Option<Runtime> {
         self.runtime.lock().take()
     }

@@ -30,61 +30,61 @@ use crate::raft::types::{LeaderId, StoredMembership};
 use crate::state::compact::Pace;
 use crate::state::store::State;
 
-/// A reader that waits for a confirmation; it gets the index to wait for.
+/// The reply channel of a reader that waits for leadership confirmation. It carries the read index.
 pub type Confirmation = oneshot::Sender<Result<u64, Error>>;
 
-/// The shared part.
+/// The shared state of a running member.
 pub struct Core {
-    /// What it was started with.
+    /// The options that the member was started with.
     pub options: Options,
-    /// The address on which clients are really served.
+    /// The actual bound client address.
     pub client_address: crate::address::Address,
-    /// The cluster.
+    /// ID of the cluster that this member belongs to.
     pub cluster_id: u64,
-    /// This member.
+    /// This member's ID.
     pub member_id: u64,
     /// The state machine.
     pub state: Arc<State>,
-    /// The log.
+    /// The Raft log.
     pub log: LogStore,
-    /// Who waits for what.
+    /// Proposals that are waiting for their results.
     pub waiters: Arc<Waiters>,
-    /// Counters.
+    /// The member's Prometheus metrics.
     pub metrics: Arc<Metrics>,
-    /// Set once it runs.
+    /// Set once Raft has started.
     pub raft: OnceLock<Engine>,
-    /// Makes connections.
+    /// The peer transport.
     pub network: Network,
-    /// Since when members answer without a break, while this member leads.
+    /// On the leader, since when each member has been continuously reachable.
     pub reachable: Reachable,
-    /// Held by whoever changes the membership, from the look at the rules to the last step.
+    /// Serializes membership changes, from validation to the last step.
     pub changing: tokio::sync::Mutex<()>,
-    /// Who has called it since it leads.
+    /// The members that have dialed this one since it became the leader.
     pub callers: Callers,
-    /// When it heard of its leader last.
+    /// The time of the last contact with the leader.
     pub heard: LeaderContact,
-    /// The leader this member follows, and its term: whom it asks.
+    /// The current leader and its term according to Raft. Requests are forwarded to it.
     pub leader: watch::Sender<Option<LeaderId>>,
-    /// What users are told: the same, unless the leader has been silent for too long.
+    /// The leader as reported to clients: like `leader`, but cleared after too long without contact.
     pub leadership: watch::Sender<Leadership>,
-    /// Readers that wait for a confirmation.
+    /// Queue of readers that wait for leadership confirmation.
     pub confirmations: mpsc::Sender<Confirmation>,
-    /// Deadlines of leases, while this member leads.
+    /// Lease deadlines, tracked while this member is the leader.
     pub lessor: Lessor,
-    /// Set once this member introduced itself to a cluster that works.
+    /// Set once this member has published its attributes to a working cluster.
     pub ready: watch::Sender<bool>,
-    /// The others say that this member is no longer one of them.
+    /// Cancelled when a peer reports that this member has been removed.
     pub removed: CancellationToken,
-    /// Ends everything.
+    /// Cancelled to stop all of the member's tasks.
     pub stop: CancellationToken,
-    /// The tasks that hold the clients' ports.
+    /// The tasks that own the client listeners.
     pub listeners: TaskTracker,
-    /// Where consensus runs.
+    /// The runtime that Raft runs on.
     pub runtime: tokio::runtime::Handle,
 }
 
 impl Core {
-    /// How fast this member cleans up after compactions.
+    /// The batch size and pause for physical compaction.
     pub fn cleaning_pace(&self) -> Pace {
         let (step, pause) = self.options.compaction_steps;
         Pace { step, pause, stop: self.stop.clone() }
@@ -95,7 +95,7 @@ impl Core {
         self.raft.get().ok_or(Error::Stopped)
     }
 
-    /// Brings the counters of the log up to date.
+    /// Updates the committed and applied index gauges.
     pub fn note_progress(&self) {
         let Ok(raft) = self.raft() else { return };
         let now = raft.indexes();
@@ -103,45 +103,45 @@ impl Core {
         self.metrics.proposals_applied.set(now.applied.cast_signed());
     }
 
-    /// The leader, if this member knows one.
+    /// The current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<LeaderId> {
         *self.leader.borrow()
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.leader().is_some_and(|leader| leader.node_id == self.member_id)
     }
 
-    /// Whether this member's vote is the only one.
+    /// Whether this member is the only voter.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.membership().is_ok_and(|membership| membership.membership().voter_ids().eq([self.member_id]))
     }
 
-    /// The membership in force, applied or not.
+    /// The effective membership, which may not be applied yet.
     pub fn membership(&self) -> Result<Arc<StoredMembership>, Error> {
         Ok(self.raft()?.membership())
     }
 
-    /// A connection to a leader.
+    /// The shared gRPC client for a leader.
     pub fn peer(&self, leader: LeaderId) -> Result<PeerClient<Line>, Error> {
         self.peer_of(leader.node_id)
     }
 
-    /// Asks a leader something that is asked often.
+    /// Sends a unary request to a leader over the framed protocol.
     pub async fn ask(&self, leader: LeaderId, question: Question) -> Result<Answer, Unanswered> {
         self.ask_member(leader.node_id, question).await
     }
 
-    /// Asks any member.
+    /// Sends a unary request to any member over the framed protocol.
     pub async fn ask_member(&self, member: u64, question: Question) -> Result<Answer, Unanswered> {
         self.network.ask(member, &self.url_of(member)?, question).await
     }
 
-    /// The same on a connection that this member has made.
+    /// Like `ask`, but never uses a reverse connection.
     pub async fn ask_by_call(&self, leader: LeaderId, question: Question) -> Result<Answer, Unanswered> {
         self.network.ask_by_call(leader.node_id, &self.url_of(leader.node_id)?, question).await
     }
@@ -149,32 +149,32 @@ impl Core {
     fn url_of(&self, member: u64) -> Result<String, Unanswered> {
         let membership = self.membership();
         let url = membership.as_ref().ok().and_then(|known| Some(known.membership().get_node(&member)?.url().to_owned()));
-        // A member that has just joined hears of a leader before it knows where that is.
+        // A member that has just joined receives the leader's ID before its URL.
         url.ok_or_else(|| Unanswered::Unasked(std::io::ErrorKind::NotFound.into()))
     }
 
-    /// A connection to a member.
+    /// The shared gRPC client for a member.
     pub fn peer_of(&self, member: u64) -> Result<PeerClient<Line>, Error> {
         let membership = self.membership()?;
         let url = membership.membership().get_node(&member).ok_or(Error::MemberNotFound)?.url();
         Ok(self.peer_at(member, url))
     }
 
-    /// The same, where its URL is known.
+    /// Like `peer_of`, for a member whose URL is already known.
     pub fn peer_at(&self, member: u64, url: &str) -> PeerClient<Line> {
-        // Lazy channels spawn tasks where they are made.
+        // Lazy channels spawn their tasks on the runtime in which they are created.
         let _entered = self.runtime.enter();
         self.network.shared_client(member, url)
     }
 
-    /// Proposes a batch to this member as exactly that leader. False: certainly not in the log.
-    /// An error: unknown.
+    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the batch is definitely not in the
+    /// log; after an error, the outcome is unknown.
     pub async fn propose_here(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
         fail_points::pass(FailPoint::BeforeLeaderSend).await;
         self.raft()?.propose(leader, batch).await
     }
 
-    /// Confirms with a quorum that this member leads; one round serves all that wait.
+    /// Confirms this member's leadership with a quorum and returns the read index. Concurrent callers share one round.
     pub async fn confirm_as_leader(&self) -> Result<u64, Error> {
         if !self.leads() {
             return Err(Error::NotLeader);
@@ -184,11 +184,11 @@ impl Core {
         receiver.await.map_err(|_| Error::Stopped)?
     }
 
-    /// Renews or reads a lease's time, which only the leader keeps.
+    /// Renews a lease or reads its remaining TTL, which only the leader tracks.
     pub async fn lease_time_as_leader(&self, request: wire_pb::LeaseTimeRequest) -> Result<wire_pb::LeaseTimeResponse, Error> {
         let leader = self.leader().filter(|leader| leader.node_id == self.member_id).ok_or(Error::NotLeader)?;
         if self.state.lease_terms(request.id).is_none() {
-            // Granted a moment ago and not applied here yet?
+            // The lease may have just been granted and not be applied here yet.
             let index = self.confirm_as_leader().await?;
             self.wait_applied(index).await?;
         }
@@ -197,16 +197,16 @@ impl Core {
             return Ok(Default::default());
         };
         let left = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
-        // Asked again until it is gone, or somebody else leads.
+        // Fails for an expired lease. The caller retries until the lease is revoked or the leader changes.
         let remaining = self
             .lessor
             .time(leader, ((request.id, lease.granted), lease.ttl, left), request.renew)
             .ok_or(Error::LeaseNotFound)?;
-        // Another leader, if there is one, knows nothing of this renewal, and ends the lease by its own time. And its end may have been
-        // decided already.
+        // Confirm leadership: a newer leader would not have this renewal and would expire the lease by its own deadline. The
+        // revocation may also be committed already.
         let index = self.confirm_as_leader().await?;
         if self.leader() != Some(leader) {
-            // It was deposed while it waited for its round, which then asked the next leader, as for a follower's read.
+            // This member was deposed while waiting, so the index came from the next leader, as for a follower read.
             return Err(Error::NotLeader);
         }
         self.wait_applied(index).await?;
@@ -215,7 +215,7 @@ impl Core {
             return Ok(Default::default());
         };
         if request.renew && lease.remaining > 0 {
-            // Otherwise the next leader would end it too early.
+            // Clear the checkpoint, or the next leader would expire the lease too early.
             let noted = wire_pb::lease_checkpoint::Remaining { id: request.id, seconds: 0, granted: lease.granted };
             let operation = wire_pb::proposal::Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint { leases: vec![noted] });
             super::propose::submit(self, &Caller::Trusted, operation).await?;
@@ -223,7 +223,7 @@ impl Core {
         Ok(wire_pb::LeaseTimeResponse { found: true, granted_seconds: lease.ttl, remaining_seconds: remaining })
     }
 
-    /// Waits until an entry is applied here; returns when that began.
+    /// Waits until this member has applied `index`. Returns the time at which the wait started.
     pub async fn wait_applied(&self, index: u64) -> Result<Instant, Error> {
         let mut applied = self.state.applied_index();
         let waiting = applied.wait_for(|applied| *applied >= index);

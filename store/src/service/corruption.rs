@@ -18,27 +18,27 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::raft::traffic::Line;
 
-/// A member is left out that does not answer within this, beyond what hashing may take.
+/// Base timeout, added to the time allowed for hashing. A member that exceeds the total is skipped.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times as long as this member another may take to hash.
+/// Time allowed for a peer's hashing, as a multiple of this member's.
 const SLOWER_MAX: u32 = 4;
-/// Comparisons are no closer together, whatever somebody asks for.
+/// Lower bound for the configured interval of the compaction hash check.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// What a member holds, as seen from the one that compares.
+/// A member's state relative to that of the checking member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Holding {
-    /// The same log has given it fewer revisions.
+    /// The same log produced fewer revisions.
     Fewer,
-    /// As many, and this is the hash of its keys.
+    /// The revisions match; holds the hash of the keys.
     Hash(u32),
-    /// More.
+    /// The same log produced more revisions.
     More,
 }
 
 impl Holding {
-    /// Of an answer about the revision `asked`; `None` if compaction has taken that meanwhile. `reached` is the comparing member's
-    /// last revision, if it has caught up since.
+    /// Classifies a response for revision `asked`; `None` if that has since been compacted. `reached` is the checking member's
+    /// last revision after catching up, if that succeeded.
     fn of(answer: &wire_pb::HashResponse, asked: i64, reached: Option<i64>) -> Option<Self> {
         match answer.revision.cmp(&asked) {
             _ if reached.is_some_and(|reached| answer.last_revision > reached) => Some(Self::More),
@@ -49,7 +49,7 @@ impl Holding {
     }
 }
 
-/// Members that differ from most others; with a tie nobody can be blamed alone, which is said as member 0.
+/// The members that differ from the largest group. A tie identifies no single member and is reported as member 0.
 fn different(members: &[(u64, Holding)]) -> Vec<u64> {
     let support = |holding| members.iter().filter(|(_, other)| holding == other).count();
     let most = members.iter().map(|(_, holding)| support(holding)).max().unwrap_or(0);
@@ -57,7 +57,7 @@ fn different(members: &[(u64, Holding)]) -> Vec<u64> {
     if odd.is_empty() && most < members.len() { vec![0] } else { odd }
 }
 
-/// This member's last revision once it is at least `wanted`, or everything that is committed is applied.
+/// Returns this member's last revision. If that is below `wanted`, first waits until all committed entries are applied.
 async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     if core.state.current_revision() < wanted {
         read_index::wait(core).await?;
@@ -65,14 +65,14 @@ async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     Ok(core.state.current_revision())
 }
 
-/// This member's hash at a revision that some member has reached, or at the nearest one that it has.
+/// This member's hash at a revision that some member has reached, or at the nearest available one.
 pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, Error> {
     let last = catch_up(core, revision).await?;
     let (state, revision) = (core.state.clone(), revision.min(last).max(core.state.compacted()));
     crate::blocking::run(move || state.hash(revision)).await.map_err(|_| Error::Stopped)?
 }
 
-/// Waits for another member to do what took this one so long.
+/// Awaits a peer's response, with a timeout scaled from the local duration `took`.
 async fn with_patience<T>(took: Duration, answer: impl Future<Output = T>) -> Result<T, Error> {
     tokio::time::timeout(ANSWER_TIMEOUT + took * SLOWER_MAX, answer).await.map_err(|_| Error::Timeout)
 }
@@ -82,13 +82,14 @@ async fn hash_of(mut peer: PeerClient<Line>, revision: i64, took: Duration) -> R
     Ok(answer?.into_inner())
 }
 
-/// What this member and all that answer hold at this one's revision. They hash one after the other, so that a quorum is at rest.
+/// Collects the state of all responding members at this member's revision. They hash sequentially, so that a quorum stays
+/// unloaded.
 async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     let begin = Instant::now();
     let own = hash(core, core.state.current_revision()).await?;
     let took = begin.elapsed();
     let mut answers = vec![(core.member_id, own)];
-    // Consensus names no members in its first moments.
+    // Use the applied membership, because Raft reports none just after startup.
     let (_, membership) = core.state.applied();
     for (id, peer) in membership.membership().nodes().filter(|(id, _)| **id != core.member_id) {
         match hash_of(core.peer_at(*id, peer.url()), own.revision, took).await {
@@ -105,7 +106,8 @@ async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     Ok(answers.iter().filter_map(|(id, answer)| Some((*id, Holding::of(answer, own.revision, reached)?))).collect())
 }
 
-/// Compares once; raises the alarm CORRUPT for whoever differs. Returns whether all members were compared, and hold the same.
+/// Runs one check and raises the `CORRUPT` alarm for each member that differs. Returns whether all members were compared and
+/// agree.
 async fn check(core: &Core) -> Result<bool, Error> {
     read_index::wait(core).await?;
     let compared = ask(core).await?;
@@ -121,7 +123,7 @@ async fn check(core: &Core) -> Result<bool, Error> {
     Ok(is_whole && odd.is_empty())
 }
 
-/// Compares again and again, while this member leads.
+/// Runs the check periodically while this member is the leader.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(core.options.corrupt_check_interval);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -138,7 +140,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// Compares after each compaction until all members are found to agree, while this member leads.
+/// On the leader, repeats the check after each compaction until all members agree.
 pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
     let mut interval = tokio::time::interval(interval.max(INTERVAL_MIN));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -164,8 +166,8 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
     }
 }
 
-/// Whether this member holds something else than most others, before it serves anybody. It needs no leader: members of a new
-/// cluster may come one after the other.
+/// The initial corruption check, run before serving clients: whether this member differs from most others. It needs no leader,
+/// because the members of a new cluster may start one at a time.
 pub async fn is_odd(core: &Core) -> bool {
     let members = ask(core).await.inspect_err(|error| tracing::warn!(%error, "cannot run the corruption check"));
     members.is_ok_and(|members| different(&members).contains(&core.member_id))
@@ -176,8 +178,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_odd_one_is_found() {
-        // Of each member its hash, the revision of that, and its last one. The first has asked about 5, and is at 6 now.
+    fn diverging_member_is_identified() {
+        // Each tuple is a member's hash, hashed revision and last revision. The first member requested revision 5 and has since
+        // reached 6.
         let check = |answers: &[(u32, i64, i64)], reached, expected: &[u64]| {
             let holding = |&(hash, revision, last_revision)| {
                 Holding::of(&wire_pb::HashResponse { hash, revision, last_revision, compact_revision: 0 }, 5, reached)
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn others_may_take_the_longer_to_hash_the_longer_this_member_took() {
+    async fn peer_hash_timeout_scales_with_local_duration() {
         for (own, other, is_compared) in [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)] {
             let answer = with_patience(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
             assert_eq!(answer.is_ok(), is_compared, "{other} s beside {own} s");

@@ -13,30 +13,30 @@ use crate::fault::{self, InjectedBug};
 use crate::limits::LEASE_TTL_SECONDS_MIN;
 use crate::raft::types::LeaderId;
 
-/// Leases that are ended together.
+/// Maximum number of leases expired in one batch.
 const EXPIRED_MAX: usize = 500;
-/// How often what long leases have left is noted in the log: etcd's interval.
+/// Interval at which the remaining TTLs of long leases are checkpointed in the log, as in etcd.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Leases in one note.
+/// Maximum number of leases per checkpoint.
 const CHECKPOINTS_MAX: usize = 1000;
 
-/// An identifier and the entry by which it was granted: clients may be given the same one again.
+/// A lease ID and the index of the entry that granted it. IDs can be reused.
 type Grant = (i64, u64);
-/// A lease as the state has it: which one, the seconds that were granted, and those that were left when that was noted last.
+/// A stored lease: its grant, its TTL, and its remaining seconds at the last checkpoint.
 pub type Lease = (Grant, i64, i64);
 
-/// The deadlines.
+/// The expiry time of each lease.
 #[derive(Debug, Default)]
 pub struct Deadlines {
     ends: BTreeMap<Grant, Instant>,
-    /// Under which leader they count.
+    /// The leader and term that the deadlines belong to.
     under: Option<LeaderId>,
-    /// When it looked at them last.
+    /// The time of the last expiry scan.
     looked: Option<Instant>,
 }
 
 impl Deadlines {
-    /// Forgets the deadlines of an earlier leader; tells whether there was another one.
+    /// Discards the deadlines of an earlier leader. Returns whether `leader` is new.
     pub fn begin(&mut self, leader: LeaderId) -> bool {
         let is_new = self.under.is_none_or(|known| known < leader);
         if is_new {
@@ -45,10 +45,10 @@ impl Deadlines {
         is_new
     }
 
-    /// When a lease ends, renewed if asked for. None if it is over and cannot be renewed any more: its end may be on its way
-    /// through the log.
+    /// Returns a lease's deadline, after renewing it if `renew` is set. Renewing an expired lease returns `None`, because its
+    /// revocation may already have been proposed.
     pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
-        // What is renewed before a new leader's first look at all leases would be forgotten with that look otherwise.
+        // Otherwise a new leader's first scan would discard the renewals made before it.
         self.begin(leader);
         self.go_on(now);
         let deadline = self.ends.entry(lease).or_insert(now + seconds(left));
@@ -61,7 +61,7 @@ impl Deadlines {
         Some(*deadline)
     }
 
-    /// Brings the deadlines up to date with the leases there are; returns those that are over.
+    /// Syncs the deadlines with the existing leases and returns the expired ones.
     pub fn expired(&mut self, leases: &[Lease], now: Instant) -> Vec<Grant> {
         let known: BTreeSet<Grant> = leases.iter().map(|(lease, ..)| *lease).collect();
         self.ends.retain(|lease, _| known.contains(lease));
@@ -72,7 +72,7 @@ impl Deadlines {
         self.ends.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
     }
 
-    /// Takes note that the leader looks at the leases, which it does often. Where no quorum answers it, no holder can renew.
+    /// Records one of the leader's frequent expiry scans. Without a quorum no holder can renew, so the deadlines are extended.
     pub fn look(&mut self, has_quorum: bool, now: Instant) {
         self.go_on(now);
         self.looked = Some(now);
@@ -81,7 +81,7 @@ impl Deadlines {
         }
     }
 
-    /// A leader that has not looked for long stood still, and has heard no holder either.
+    /// Extends the deadlines after a long gap between scans: the leader was stalled and could not receive renewals either.
     fn go_on(&mut self, now: Instant) {
         if let Some(looked) = self.looked.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN)) {
             self.spare(looked, now);
@@ -89,8 +89,8 @@ impl Deadlines {
         }
     }
 
-    /// Leaves each lease at least the time of the shortest one. What was over `then` stays so: its end may be on its way through
-    /// the log.
+    /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `then` stay expired, because their
+    /// revocation may already have been proposed.
     fn spare(&mut self, then: Instant, now: Instant) {
         let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
         for deadline in self.ends.values_mut().filter(|deadline| **deadline > then) {
@@ -98,11 +98,11 @@ impl Deadlines {
         }
     }
 
-    /// What a new leader should know of long leases: those of which a part is over, in as many notes as that takes.
+    /// Builds batches of checkpoints for the next leader, covering the long leases whose remaining TTL has decreased.
     pub fn checkpoints(&self, leases: &[Lease], now: Instant) -> Vec<LeaseCheckpoint> {
         let note = |(lease, ttl, noted): &Lease| {
             let deadline = *self.ends.get(lease)?;
-            // Rounded up: never early.
+            // Round up, so that the lease never expires early.
             let seconds = seconds_until(deadline, now).saturating_add(1).min(*ttl);
             (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining { id: lease.0, seconds, granted: lease.1 })
         };
@@ -111,12 +111,12 @@ impl Deadlines {
     }
 }
 
-/// Whole seconds that are left.
+/// Seconds until `deadline`, rounded down.
 pub fn seconds_until(deadline: Instant, now: Instant) -> i64 {
     i64::try_from(deadline.saturating_duration_since(now).as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Whether the time of a lease of so many seconds is ever noted.
+/// Whether a lease with this TTL is long enough to be checkpointed.
 pub fn is_long(ttl: i64) -> bool {
     seconds(ttl) > CHECKPOINT_INTERVAL
 }

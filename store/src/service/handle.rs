@@ -22,23 +22,23 @@ use crate::state::compact::Pace;
 use crate::state::store::State;
 use crate::watch::{History, Watch};
 
-/// The way to a member; clones share it.
+/// A handle to a running member. Clones refer to the same member.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) core: Arc<Core>,
     /// Taken when the member stops.
     runtime: Arc<Consensus>,
-    /// On whose behalf it is used.
+    /// The identity that requests are authorized as.
     pub(super) caller: Caller,
 }
 
-/// Before a request to a leader that just changed is tried again.
+/// Delay before retrying a request to the leader, which may just have changed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a member that stops waits for its tasks.
+/// How long shutdown waits for the member's tasks.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether an operation asks who somebody is, and not for keys.
+/// Whether an operation is authorized by the caller's identity alone, without key permissions.
 fn is_about_the_cluster(operation: &Operation) -> bool {
     matches!(operation, Operation::Auth(_) | Operation::Alarm(_) | Operation::Compact(_) | Operation::LeaseGrant(_))
 }
@@ -48,16 +48,16 @@ impl Handle {
         Self { core, runtime: Arc::new(runtime), caller: Caller::Trusted }
     }
 
-    /// The same member, on behalf of someone.
+    /// A handle to the same member that acts as `caller`.
     #[must_use]
     pub fn on_behalf_of(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
 
-    /// Waits until this member is part of a cluster that works.
+    /// Waits until this member is part of a working cluster.
     ///
     /// # Errors
-    /// [`Error::Stopped`] if it stops or [fails](Self::failed) before.
+    /// [`Error::Stopped`] if it stops or [fails](Self::failed) first.
     pub async fn ready(&self) -> Result<(), Error> {
         let mut ready = self.core.ready.subscribe();
         tokio::select! {
@@ -68,25 +68,25 @@ impl Handle {
         }
     }
 
-    /// Whether the store was restored from a snapshot, and where its revisions go on is not decided yet: whoever uses it in the same
-    /// process has to wait until it is [ready](Self::ready).
+    /// Whether the store was restored from a snapshot and the revision to resume at is not committed yet. In-process users must
+    /// then wait until it is [ready](Self::ready).
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.core.state.is_restored()
     }
 
-    /// Waits until the others say that this member is no longer one of them.
+    /// Waits until a peer reports that this member has been removed.
     pub async fn removed(&self) {
         self.core.removed.cancelled().await;
     }
 
-    /// Waits until this member has to end: the disk refused a write, and started again it goes on where its disk is; or what
-    /// it has stored is damaged, or it is too old for its cluster, which its log says.
+    /// Waits for a fatal error, whose cause is logged: a failed disk write (a restart resumes from the data on disk), corrupt
+    /// data, or a build that is too old for the cluster.
     pub async fn failed(&self) {
         self.core.state.failed().cancelled().await;
     }
 
-    /// Stops the member: no more answers, and its ports are free. Its files close when the last handle goes.
+    /// Stops the member and releases its ports. Its files are closed when the last handle is dropped.
     pub async fn shutdown(&self) {
         super::membership::hand_over(&self.core).await;
         self.core.stop.cancel();
@@ -95,7 +95,7 @@ impl Handle {
         };
         if let Ok(raft) = self.core.raft() {
             let raft = raft.clone();
-            // Consensus ends on its own runtime.
+            // Raft must shut down on its own runtime.
             let ended = runtime.spawn(async move { raft.shutdown().await });
             if let Ok(Err(error)) = ended.await {
                 tracing::warn!(%error, "consensus did not shut down cleanly");
@@ -115,13 +115,13 @@ impl Handle {
         &self.core.client_address
     }
 
-    /// This member's identity.
+    /// This member's ID.
     #[must_use]
     pub fn member_id(&self) -> u64 {
         self.core.member_id
     }
 
-    /// The version of the cluster's log, as far as that is applied here.
+    /// The cluster's log version, as applied on this member.
     #[must_use]
     pub fn log_version(&self) -> LogVersion {
         self.core.state.versions().cluster
@@ -133,24 +133,24 @@ impl Handle {
         self.core.state.changes().register(registry);
     }
 
-    /// The first index that this member's log still holds: a follower that lacks more gets a snapshot.
+    /// The first index in this member's log. A follower that needs earlier entries gets a snapshot.
     pub fn log_begin(&self) -> Result<u64, Error> {
         Ok(self.core.raft()?.indexes().first)
     }
 
-    /// Brings those metrics up to date that are only looked at now and then.
+    /// Updates the metrics that are computed on demand.
     pub async fn refresh_metrics(&self) {
         self.core.note_progress();
-        // Who stops has no sizes any more.
+        // Fails only if the member is shutting down.
         drop(self.sizes().await);
     }
 
-    /// Bytes of the state on disk, and of what is in use of them.
+    /// Returns the state's size on disk and its size in use, in bytes, and updates their gauges.
     pub(super) async fn sizes(&self) -> Result<(i64, i64), Error> {
         let database = self.core.state.database();
         let sizes = crate::blocking::run(move || (database.disk_bytes(), database.bytes() + database.description_bytes()));
         let (disk, used) = sizes.await.map_err(|_| Error::Stopped)?;
-        // What is not flushed yet is on no disk but the log's.
+        // Unflushed data is stored only in the log, so the size in use can exceed the size on disk.
         let (disk, used) = (disk.max(used).cast_signed(), used.cast_signed());
         self.core.metrics.db_size.set(disk);
         self.core.metrics.db_size_in_use.set(used);
@@ -187,7 +187,7 @@ impl Handle {
         cleaned.await.map_err(|_| Error::Stopped)?.map_err(Error::Internal)
     }
 
-    /// The hash of all changes up to a revision that etcd's tools compare, the same on every member.
+    /// The hash of all changes up to a revision, as compared by etcd's tools. It is the same on every member.
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Error> {
         self.admin()?;
         let begin = Instant::now();
@@ -196,23 +196,23 @@ impl Handle {
         Ok(pb::HashKvResponse {
             header: Some(self.header(self.revision())),
             hash: hashed.hash,
-            // As etcd says that nothing was compacted yet.
+            // etcd reports -1 if nothing has been compacted.
             compact_revision: if hashed.compacted == 0 { -1 } else { hashed.compacted },
             hash_revision: hashed.revision,
         })
     }
 
-    /// A hash over what is readable at the last revision.
+    /// A hash of the data that is readable at the latest revision.
     pub async fn hash_all(&self) -> Result<pb::HashResponse, Error> {
         self.admin()?;
         let begin = Instant::now();
         let hashed = self.read(false, |state| state.hash(0)).await?;
         self.core.metrics.hash_all.observe(begin.elapsed().as_secs_f64());
-        // That of an empty store would be zero, which JSON leaves out.
+        // An empty store would hash to zero, which JSON output omits.
         Ok(pb::HashResponse { header: Some(self.header(hashed.revision)), hash: hashed.hash.max(1) })
     }
 
-    /// Hands leadership to another member.
+    /// Transfers leadership to another member and waits until it is the leader.
     pub async fn move_leader(&self, target: u64) -> Result<(), Error> {
         self.admin()?;
         if !self.core.leads() {
@@ -231,12 +231,12 @@ impl Handle {
         Ok(())
     }
 
-    /// Whether the caller may do what only administrators may.
+    /// Checks that the caller may perform administrative operations.
     pub fn admin(&self) -> Result<(), Error> {
         self.core.state.auth().admin(&self.caller.by_name())
     }
 
-    /// Whether the caller says who it is, where anybody is asked.
+    /// Rejects anonymous callers if auth is enabled.
     pub fn is_known(&self) -> Result<(), Error> {
         self.core.state.auth().is_known(&self.caller)
     }
@@ -246,14 +246,14 @@ impl Handle {
         self.core.state.auth().read(&self.caller, key, range_end)
     }
 
-    /// A watch that whoever asks moves on.
+    /// Authorizes and creates a watch that the caller drives.
     pub(crate) fn position(&self, request: pb::WatchCreateRequest) -> Result<Watch, Error> {
         let (key, range_end) = crate::watch::watched(&request);
         self.may_read(&key, &range_end)?;
         Ok(Watch::new(self.core.state.clone(), &request))
     }
 
-    /// Whether the caller may know of a lease, and of the keys that go with it.
+    /// Checks that the caller may read a lease and, if `with_keys` is set, its attached keys.
     pub(super) fn may_see_lease(&self, id: i64, with_keys: bool) -> Result<(), Error> {
         let auth = self.core.state.auth();
         auth.is_known(&self.caller)?;
@@ -264,7 +264,7 @@ impl Handle {
         keys.iter().try_for_each(|key| auth.read(&self.caller, key, &bytes::Bytes::new()))
     }
 
-    /// Whoever keeps a lease alive decides about all keys that go with it.
+    /// Renewing a lease keeps its keys alive, so it requires write access to all of them.
     pub(super) fn may_renew_lease(&self, id: i64) -> Result<(), Error> {
         let auth = self.core.state.auth();
         auth.is_known(&self.caller)?;
@@ -275,7 +275,7 @@ impl Handle {
         keys.iter().try_for_each(|key| auth.write(&self.caller, key))
     }
 
-    /// Whether this member is a learner, which answers little.
+    /// Whether this member is a learner, which serves only a few RPCs.
     #[must_use]
     pub fn is_learner(&self) -> bool {
         self.core.state.is_learner()
@@ -289,7 +289,7 @@ impl Handle {
         if self.core.state.alarmed(pb::AlarmType::Corrupt) { Err(Error::Corrupt) } else { Ok(()) }
     }
 
-    /// The members, as they are here.
+    /// The members according to this member's applied state.
     #[must_use]
     pub fn members(&self) -> Vec<pb::Member> {
         let (_, membership) = self.core.state.applied();
@@ -297,7 +297,7 @@ impl Handle {
     }
 
     fn member(&self, id: u64, peer: &Peer) -> pb::Member {
-        // A member that never introduced itself has no name yet: etcd shows it as unstarted.
+        // A member that has not published its attributes has no name yet; etcd shows it as unstarted.
         let attributes = self.core.state.attributes(id).unwrap_or_default();
         pb::Member {
             id,
@@ -308,7 +308,7 @@ impl Handle {
         }
     }
 
-    /// Adds a member, which is then to be started.
+    /// Adds a member, which must be started afterwards.
     pub async fn member_add(&self, urls: Vec<String>, learner: bool, now_unix_nanos: u128) -> Result<pb::Member, Error> {
         self.add(urls, learner, now_unix_nanos, self.core.options.strict_reconfig_check).await
     }
@@ -323,14 +323,14 @@ impl Handle {
         members::check_urls(&urls)?;
         let mut urls = urls;
         urls.sort_unstable();
-        // A new identity each time, so that one that was removed may be added again.
+        // The timestamp makes the ID unique, so that a removed member can be added again.
         let id = super::identity::member_id(&urls, &now_unix_nanos.to_string());
         let member = wire_pb::Member { id, name: String::new(), peer_urls: urls.clone(), learner };
         membership::change_checked(&self.core, wire_pb::change_membership_request::Change::Add(member), strict).await?;
         Ok(pb::Member { id, peer_ur_ls: urls, is_learner: learner, ..Default::default() })
     }
 
-    /// Changes the membership otherwise.
+    /// Removes, updates or promotes a member.
     pub async fn member_change(&self, change: wire_pb::change_membership_request::Change) -> Result<(), Error> {
         self.admin()?;
         membership::change(&self.core, change).await
@@ -346,7 +346,7 @@ impl Handle {
             return Ok(alarms);
         }
         if request.action() == pb::alarm_request::AlarmAction::Activate && request.alarm() == pb::AlarmType::None {
-            // It would say that something is wrong, and not what.
+            // An alarm without a type carries no information, so it is ignored.
             return self.admin().map(|()| vec![]);
         }
         match self.propose(Operation::Alarm(request)).await? {
@@ -395,7 +395,7 @@ impl Handle {
         answer.map(tonic::Response::into_inner).map_err(|status| Error::from_message(status.message()))
     }
 
-    /// Runs something that reads the disk, on the caller's thread if it is small.
+    /// Runs a read of the state: inline if `small`, otherwise on the blocking pool.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         small: bool,

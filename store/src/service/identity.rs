@@ -17,30 +17,30 @@ use super::options::{ClusterState, Options};
 use super::start::StartError;
 use crate::raft::types::Peer;
 
-/// The only layout so far.
+/// The identity file's format version.
 const VERSION: u32 = 1;
-/// Name of the file.
 const FILE: &str = "identity";
-/// Name of the file that is there until the first members have reached the log.
+/// Marker file that exists until the initial membership is in the log.
 const BEGINNING: &str = "beginning";
-/// Name of the file that is there once the member has a log, which may lie on another disk.
+/// Marker file that exists once the member has a log, which may be on another disk.
 const LOGGING: &str = "logging";
 
-/// Who a member is, and with whom its cluster begins.
+/// A member's identity and its cluster's initial membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begin {
-    /// The cluster.
+    /// ID of the cluster that the member belongs to.
     pub cluster_id: u64,
-    /// This member.
+    /// This member's ID.
     pub member_id: u64,
-    /// The first members of a new cluster; empty for a member that joins one or comes back.
+    /// The initial members of a new cluster; empty for a member that joins or restarts.
     pub members: BTreeMap<u64, Peer>,
 }
 
 /// Reads the identity, if there is one.
 ///
 /// # Errors
-/// It is damaged, or gone though the member has run: as a new one it would go on with another's vote, or take an etcd's old data over again.
+/// The file is corrupt, or is missing although the member has run. Starting as a new member would reuse another member's vote, or
+/// migrate stale etcd data again.
 pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
     let stored = match std::fs::read(data_dir.join(FILE)) {
         Ok(stored) => stored,
@@ -54,46 +54,46 @@ pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
     Ok(Some(Begin { cluster_id: identity.cluster_id, member_id: identity.member_id, members: BTreeMap::new() }))
 }
 
-/// What the file may hold: the identity as it is written, and as earlier builds wrote it.
+/// The accepted encodings of the file: the current one, and the legacy one without a checksum.
 fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
     let bare = wire_pb::Identity { version: VERSION, cluster_id, member_id, checksum: None };
     let checksum = Some(crc32fast::hash(&bare.encode_to_vec()));
     [wire_pb::Identity { checksum, ..bare }, bare].map(|identity| identity.encode_to_vec())
 }
 
-/// Writes the identity of a member whose cluster begins. Until [`begun`] its next start begins it once more.
+/// Writes the identity of a member that bootstraps a cluster. Until [`begun`] is called, a restart repeats the bootstrap.
 pub fn begin(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
-    // On the disk before the identity is: with that alone it would wait for a cluster that nobody begins.
+    // Persist the marker first. With only an identity, the member would wait for a cluster that is never bootstrapped.
     let noted = note(data_dir, BEGINNING);
     noted.map_err(|source| StartError::Io { what: "cannot record that this member is bootstrapping".to_owned(), source })?;
     write(data_dir, begin)
 }
 
-/// Notes that the first members have reached the log.
+/// Records that the initial membership is in the log.
 pub fn begun(data_dir: &Path) {
-    // One that stays is looked at once more, and means nothing then.
+    // A leftover marker is harmless: repeating the bootstrap has no effect.
     drop(std::fs::remove_file(data_dir.join(BEGINNING)));
 }
 
-/// Notes that the member has a log.
+/// Records that the member has a log.
 pub fn note_log(data_dir: &Path) -> Result<(), StartError> {
     let noted = note(data_dir, LOGGING);
     noted.map_err(|source| StartError::Io { what: "cannot record that this member has a log".to_owned(), source })
 }
 
-/// Makes a file that says something by being there, also after a power cut.
+/// Durably creates an empty marker file.
 fn note(data_dir: &Path, name: &str) -> std::io::Result<()> {
     std::fs::write(data_dir.join(name), b"")?;
     std::fs::File::open(data_dir)?.sync_all()
 }
 
-/// Whether it has had one: without it, it would forget for whom it has voted and what it has acknowledged.
+/// Whether the member has ever had a log. Starting without that log would lose its vote and its acknowledged entries.
 #[must_use]
 pub fn has_had_log(data_dir: &Path) -> bool {
     data_dir.join(LOGGING).exists()
 }
 
-/// A member that comes back; with the first members of its cluster if it ended before they reached its log.
+/// The identity of a restarting member. Includes the initial members if it stopped before they were written to its log.
 #[must_use]
 pub fn again(options: &Options, identity: Begin) -> Begin {
     let begins = options.data_dir.join(BEGINNING).exists();
@@ -102,7 +102,7 @@ pub fn again(options: &Options, identity: Begin) -> Begin {
     first.filter(same).unwrap_or(identity)
 }
 
-/// Writes the identity, so that a crash leaves none or a whole one.
+/// Writes the identity atomically and durably.
 pub fn write(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
     let [identity, _] = forms(begin.cluster_id, begin.member_id);
     let writing = || -> std::io::Result<()> {
@@ -115,7 +115,7 @@ pub fn write(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
     writing().map_err(|source| StartError::Io { what: "cannot write this member's identity".to_owned(), source })
 }
 
-/// The first members of a cluster, by identity. A name that comes more than once has several URLs.
+/// The initial members of a cluster, by ID. A repeated name gives that member several URLs.
 #[must_use]
 pub fn first_members(initial_cluster: &[(String, String)], token: &str) -> BTreeMap<u64, Peer> {
     let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -129,7 +129,7 @@ pub fn first_members(initial_cluster: &[(String, String)], token: &str) -> BTree
     urls.into_iter().map(member).collect()
 }
 
-/// The identity of a member of a cluster that begins.
+/// Derives the identity of a member of a new cluster.
 pub fn of_new(options: &Options) -> Result<Begin, StartError> {
     let urls: BTreeSet<&String> = options.initial_cluster.iter().map(|(_, url)| url).collect();
     if urls.len() < options.initial_cluster.len() {
@@ -161,7 +161,7 @@ fn check_advertised(options: &Options, peer: &Peer) -> Result<(), StartError> {
     Err(StartError::Options(text))
 }
 
-/// The identity of a member that joins a cluster, which must know it by its peer URLs.
+/// Finds a joining member's identity by matching its peer URLs against the running cluster's members.
 pub fn of_joining(options: &Options, running: &wire_pb::MembersResponse) -> Result<Begin, StartError> {
     let mut own: Vec<_> = match options.advertise_peer_urls.as_slice() {
         [] => options.initial_cluster.iter().filter(|(name, _)| *name == options.name).map(|(_, url)| url.clone()).collect(),
@@ -188,27 +188,28 @@ pub fn of_joining(options: &Options, running: &wire_pb::MembersResponse) -> Resu
     }
 }
 
-/// Whether a member that starts without data should ask the running ones.
+/// Whether a member that starts without data should join an existing cluster.
 #[must_use]
 pub fn joins(options: &Options) -> bool {
     options.initial_cluster_state == ClusterState::Existing
 }
 
-/// The identity of a member at sorted URLs. What tells it from others there is the cluster's token, or when it was added.
+/// Computes a member ID from sorted peer URLs. `more` distinguishes members with the same URLs: it is the cluster token, or the
+/// time at which the member was added.
 #[must_use]
 pub fn member_id(peer_urls: &[String], more: &str) -> u64 {
     hash(format!("{}{more}", peer_urls.concat()).as_bytes())
 }
 
-/// The identity of a cluster that begins with these members.
+/// Computes a cluster ID from the initial member IDs.
 fn cluster_id<'a>(members: impl Iterator<Item = &'a u64>) -> u64 {
     hash(&members.flat_map(|id| id.to_be_bytes()).collect::<Vec<u8>>())
 }
 
-/// The beginning of the SHA-1, which keeps no secret here.
+/// The first eight bytes of the SHA-1 digest. Not used for security.
 fn hash(bytes: &[u8]) -> u64 {
     let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    // Zero means "nobody" in etcd's messages.
+    // Zero means "no member" in etcd's messages.
     digest.as_ref().first_chunk().map_or(1, |first| u64::from_be_bytes(*first)).max(1)
 }
 
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn identities_are_those_that_etcd_gives() {
+    fn member_and_cluster_ids_match_etcd() {
         let mut alone = options("default", &[("default", "http://localhost:2380")]);
         alone.initial_cluster_token = "etcd-cluster".into();
         let begin = of_new(&alone).unwrap();
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flipped_bit_makes_another_member() {
+    fn any_flipped_bit_in_identity_file_is_detected() {
         let (folder, begin) = (tempfile::tempdir().unwrap(), of_new(&options("a", &[("a", "http://a")])).unwrap());
         let begin = Begin { members: BTreeMap::new(), ..begin };
         write(folder.path(), &begin).unwrap();
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_must_be_part_of_what_it_begins() {
+    fn member_must_be_listed_in_initial_cluster() {
         assert!(of_new(&options("c", &[("a", "http://a")])).is_err());
         let mut elsewhere = options("a", &[("a", "http://a")]);
         elsewhere.advertise_peer_urls = vec!["http://b".into()];
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_joins_under_the_identity_that_it_was_given() {
+    fn joining_member_uses_the_id_assigned_by_the_cluster() {
         let member = |id, url: &str| wire_pb::Member { id, peer_urls: vec![url.to_owned()], ..Default::default() };
         let running = wire_pb::MembersResponse { cluster_id: 9, members: vec![member(1, "http://a"), member(2, "http://b")] };
         let begin = of_joining(&options("b", &[("a", "http://a"), ("b", "http://b")]), &running).unwrap();
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_read_as_it_was_written() {
+    fn identity_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(read(folder.path()).unwrap(), None);
         let begin = Begin { cluster_id: 1, member_id: 2, members: BTreeMap::new() };

@@ -16,20 +16,22 @@ use super::start::StartError;
 use crate::raft::server::TOO_OLD;
 use crate::tls::Connector;
 
-/// How long the running members may take to answer.
+/// Overall timeout for fetching the member list from the running members.
 const FOUND_WITHIN: Duration = Duration::from_secs(30);
-/// How long one of them may.
+/// Timeout of one request to one member.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before they are asked again.
+/// Delay between rounds of requests.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How long the others may take to say that they know a member: etcd's second.
+/// Timeout of the check whether a member was already bootstrapped: 1 s, as in etcd.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
-/// Refuses the start of a new cluster's member that was there before. Without its data it would vote again where it has voted, and
-/// what a quorum with it has acknowledged could be lost. Known is who has introduced itself, so that the last one of a new cluster may
-/// be late; and whoever does not answer is not there yet. Where the cluster was restored from a snapshot, it knows this member by
-/// another identifier. But whoever names a token may mean another cluster, which begins where members of the one before still are.
+/// Rejects bootstrapping a member that has already run. Without its data it could vote twice in a term, and writes acknowledged
+/// by a quorum that included it could be lost.
+///
+/// Only a member that has published its attributes counts as having run, so the last member of a new cluster may start late.
+/// Peers that do not respond are assumed not to have started. Restoring a snapshot changes member IDs, so peer URLs are matched
+/// too, unless a cluster token is set: it may denote a new cluster at addresses where members of the old one still run.
 pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connector) -> Result<(), StartError> {
     let member = begin.member_id;
     let own = begin.members.get(&member).filter(|_| options.initial_cluster_token.is_empty());
@@ -40,7 +42,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
         let request = wire_pb::StartedRequest { member, peer_urls: peer_urls.clone() };
         async move {
             let answer = peer.started(request).await.ok()?.into_inner();
-            // Older members only say that they know it.
+            // Older versions do not return the member ID.
             answer.started.then_some(if answer.member == 0 { member } else { answer.member })
         }
     });
@@ -51,7 +53,7 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
     }
 }
 
-/// Asks each of the others until one answers.
+/// Fetches this member's identity from the first other member that responds.
 pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, StartError> {
     let deadline = Instant::now() + FOUND_WITHIN;
     let others: Vec<&String> =

@@ -31,7 +31,8 @@ fn mismatch() -> Error {
     Error::Internal("the result does not match the request".to_owned())
 }
 
-/// Reads what is permitted, before and after: rights that were taken meanwhile show nothing that was written since.
+/// Authorizes before and after the read, so that a concurrently revoked permission cannot expose data written after the
+/// revocation.
 fn permitted<T>(
     state: &State,
     may: impl Fn(&Auth) -> Result<(), Error>,
@@ -52,8 +53,8 @@ impl Handle {
         &self.core.metrics.served
     }
 
-    /// The answer to a range as the bytes of its message, behind so many of room; and when a quorum had confirmed it, if one was
-    /// asked.
+    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which a quorum confirmed the read,
+    /// if one was consulted.
     pub(crate) async fn range_encoded(
         &self,
         request: pb::RangeRequest,
@@ -141,7 +142,7 @@ impl Kv for Handle {
     }
 
     async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
-        // The identifier is chosen here, so that every member applies the same.
+        // Choose the ID before proposing, so that every member applies the same one.
         let id = if request.id == 0 { rand::random_range(1..i64::MAX) } else { request.id };
         match self.propose(Operation::LeaseGrant(pb::LeaseGrantRequest { id, ..request })).await? {
             (Outcome::LeaseGrant(ttl), header) => {
@@ -164,7 +165,7 @@ impl Kv for Handle {
         let time = self.lease_time(id, true).await?;
         self.served().leases_renewed.inc_by(u64::from(time.found));
         let header = self.core.state.header(self.revision());
-        // A lease that is gone has no time left; etcd says so without an error.
+        // As in etcd, a missing lease returns a TTL of 0 rather than an error.
         Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl: time.granted_seconds })
     }
 
@@ -242,7 +243,7 @@ mod tests {
     use crate::state::tests::Real;
 
     #[test]
-    fn rights_that_are_taken_while_somebody_reads_count() {
+    fn permission_revoked_during_read_denies_the_read() {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         let change = |change| Operation::Auth(wire_pb::AuthChange { change: Some(change) });

@@ -14,29 +14,29 @@ use tokio::time::Instant;
 #[doc(hidden)]
 pub use self::LeaderContact as Heard;
 
-/// When this member heard of its leader last.
+/// The time of this member's last contact with its leader.
 #[derive(Debug, Default)]
 pub struct LeaderContact(Mutex<Option<Instant>>);
 
 impl LeaderContact {
-    /// The leader, which a quorum answers, has sent something that was taken.
+    /// Records an accepted message from a leader that is in contact with a quorum.
     pub fn note(&self) {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// How long ago that was.
+    /// Time since the last contact, if there was one.
     pub fn silence(&self) -> Option<Duration> {
         self.0.lock().map(|last| last.elapsed())
     }
 }
 
-/// Longest silence of a leader: a lease, and the longest that a follower waits after it before it asks for votes.
+/// The leader contact timeout: one leader lease plus the maximum election timeout.
 pub fn patience(election: (Duration, Duration)) -> Duration {
     election.1 * 2
 }
 
-/// The leader that users are told. It was learned of `since`; `silence` is how long ago it was heard of, or heard of by a
-/// quorum where this member leads. Pure.
+/// Returns the leader to report to clients. `since` is the time since this leader was first observed. `silence` is the time since
+/// the last contact with it, or with a quorum if this member is the leader.
 pub fn known(leader: Option<u64>, since: Duration, silence: Option<Duration>, patience: Duration) -> Option<u64> {
     leader.filter(|_| silence.map_or(since, |silence| silence.min(since)) <= patience)
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_is_silent_for_too_long_is_none() {
+    fn leader_is_not_reported_after_contact_timeout() {
         let milliseconds = Duration::from_millis;
         let patience = patience((milliseconds(150), milliseconds(300)));
         let known = |since: u64, silence: Option<u64>| known(Some(7), milliseconds(since), silence.map(milliseconds), patience);

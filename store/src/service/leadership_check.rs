@@ -26,9 +26,9 @@ pub use self::LeaderState as Office;
 #[doc(hidden)]
 pub use self::LeadershipCheck as Canvass;
 
-/// A voter that has not answered by then is asked anew.
+/// Timeout of a query to a voter, after which it can be queried again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A voter that cannot be asked is left alone for so long.
+/// Backoff after a failed query to a voter.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// A leader's view of its term: its ID, commit index and membership.
@@ -40,16 +40,18 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Of this member.
+    /// Returns this member's leader state.
     ///
     /// # Errors
-    /// It does not lead, or does not know yet what earlier leaders have committed: it does once something of its own is.
+    /// Fails if this member is not the leader, or has not committed an entry in its own term yet, so that its commit index may be
+    /// stale.
     pub async fn of(core: &Core) -> Result<Self, Error> {
         let Lead { leader, committed, membership } = core.raft()?.lead().await?;
         Ok(Self { leader, committed, membership })
     }
 
-    /// The index that a read has to wait for which began before these members said for whom they had voted last, if that settles it.
+    /// Returns the read index if the latest votes in `voted` form a quorum for this leader. It is valid for reads that started
+    /// before the votes were reported.
     #[must_use]
     pub fn confirmed_by(&self, voted: &[(u64, LeaderId)]) -> Option<u64> {
         let members = voted.iter().filter(|(_, leader)| *leader == self.leader).map(|(member, _)| *member).collect();
@@ -63,7 +65,7 @@ impl LeaderState {
     }
 }
 
-/// Whether these members are more than half of the voters, in both memberships while one follows the other.
+/// Whether `members` are a majority of the voters; during joint consensus, of both configurations.
 fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
     let mut configurations = membership.get_joint_config().iter();
     configurations.all(|voters| voters.intersection(members).count() * 2 > voters.len())
@@ -76,7 +78,7 @@ struct VoteResponse {
     leader: Option<LeaderId>,
 }
 
-/// Asks all voters, round after round. No voter is asked anything while it owes an answer: one that hangs costs nothing more.
+/// Queries all voters in rounds. Each voter has at most one outstanding query, so queries to a hung voter do not accumulate.
 #[derive(Default)]
 pub struct LeadershipCheck {
     round: u64,
@@ -85,10 +87,10 @@ pub struct LeadershipCheck {
 }
 
 impl LeadershipCheck {
-    /// The index that reads have to wait for which had begun before this.
+    /// Confirms leadership and returns the read index for reads that started before this call.
     ///
     /// # Errors
-    /// This member does not lead, or too few voters say so.
+    /// Fails if this member is not the leader or no quorum confirms it.
     pub async fn confirm(&mut self, core: &Arc<Core>) -> Result<u64, Error> {
         let office = LeaderState::of(core).await?;
         let mut voted = vec![office.own()];
@@ -102,7 +104,7 @@ impl LeadershipCheck {
         while let Some(told) = self.answers.next().await {
             self.owing.remove(&told.member);
             if told.round < self.round {
-                // It may have voted for somebody else since.
+                // Stale response: the member may have voted for another leader since.
                 self.ask(core, told.member);
                 continue;
             }
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_another_leader_or_does_not_vote_or_speaks_twice_counts_for_nothing() {
+    fn votes_for_other_leaders_non_voters_and_duplicates_are_not_counted() {
         assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT)]), None);
         assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT), (3, OWN)]), Some(7));
         assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (4, OWN)]), None);
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn while_memberships_change_a_quorum_of_both_is_needed() {
+    fn joint_consensus_requires_quorum_of_both_configurations() {
         assert_eq!(office(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
         assert_eq!(office(&[&[1, 2, 3], &[1, 2, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
     }

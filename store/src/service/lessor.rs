@@ -15,28 +15,29 @@ use super::core::Core;
 use super::deadlines::{CHECKPOINT_INTERVAL, Deadlines, Lease, is_long, seconds_until};
 use crate::raft::types::LeaderId;
 
-/// How often deadlines are looked at: etcd's 500 ms.
+/// Interval between expiry checks: 500 ms, as in etcd.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The deadlines, for all who ask.
+/// Thread-safe access to the lease deadlines.
 #[derive(Debug, Default)]
 pub struct Lessor {
     deadlines: Mutex<Deadlines>,
-    /// Whether times that were read off the deadlines are on their way through the log.
+    /// Whether a checkpoint of remaining TTLs is in flight.
     noting: watch::Sender<bool>,
 }
 
 impl Lessor {
-    /// Seconds that a lease has left under a leader, renewed if asked for. None if it is over and cannot be renewed any more.
+    /// Returns a lease's remaining TTL in seconds under `leader`, renewing it first if `renew` is set. Returns `None` if it has
+    /// expired and cannot be renewed.
     pub fn time(&self, leader: LeaderId, lease: Lease, renew: bool) -> Option<i64> {
         let now = Instant::now();
         let end = self.deadlines.lock().end(leader, lease, renew, now)?;
-        // Some time has passed since it began, if little: whole seconds are fewer than were granted, as with etcd.
+        // Read the clock again, so that a fresh lease's remaining TTL rounds down to less than the granted TTL, as in etcd.
         Some(seconds_until(end, Instant::now()))
     }
 
-    /// Waits until no note is under way that may say how little a lease of so many seconds had left before it was renewed. That takes as
-    /// long as a write may.
+    /// If leases with this TTL are checkpointed, waits for any in-flight checkpoint, which may hold the remaining TTL from before
+    /// a renewal. This can take as long as a write.
     pub async fn noted(&self, ttl: i64) {
         if is_long(ttl) {
             drop(self.noting.subscribe().wait_for(|noting| !noting).await);
@@ -44,7 +45,7 @@ impl Lessor {
     }
 }
 
-/// Ends leases whose time is over, while this member leads.
+/// Revokes expired leases while this member is the leader.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -58,10 +59,10 @@ pub async fn run(core: Arc<Core>) {
         if core.lessor.deadlines.lock().begin(leader) {
             noted = Instant::now();
         }
-        // Waits while an entry is applied, and so for a disk of the state that stalls.
+        // Blocks while an entry is being applied, and therefore while the state's disk is stalled.
         let (leases, now) = (core.state.leases(), Instant::now());
-        // Without a quorum, as when its disks stall, holders are told that nobody leads; and this member may go on without the
-        // election after which their time would begin anew.
+        // Without a quorum (e.g. stalled disks), lease holders get "no leader" errors. This member may then resume leading
+        // without the election that would reset their deadlines.
         let has_quorum = core.leadership.borrow().leader_id.is_some();
         let expired = {
             let mut deadlines = core.lessor.deadlines.lock();
@@ -85,7 +86,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// Notes in the log what long leases have left.
+/// Checkpoints the remaining TTLs of long leases in the log.
 async fn note(core: &Core, leader: LeaderId) {
     core.lessor.noting.send_replace(true);
     let (leases, now) = (core.state.leases(), Instant::now());
@@ -109,7 +110,7 @@ mod tests {
     use crate::{Options, Service};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_lease_that_is_renewed_while_its_time_is_noted_has_all_of_it_under_the_next_leader() {
+    async fn lease_renewed_during_checkpoint_keeps_full_ttl_for_next_leader() {
         let (folder, any_port) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 0)));
         let mut options = Options::new("a", folder.path().to_owned(), any_port, any_port);
         options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
@@ -117,7 +118,7 @@ mod tests {
         member.ready().await.unwrap();
         let (core, id) = (&member.core, member.lease_grant(pb::LeaseGrantRequest { ttl: 1000, id: 0 }).await.unwrap().id);
         let (leader, grant) = (core.leader().unwrap(), core.state.leases()[0].0);
-        // Whatever was seen of it so far, it has 400 seconds left now.
+        // Force the remaining TTL to 400 seconds.
         core.lessor.deadlines.lock().end(leader, (grant, 400, 400), true, Instant::now()).unwrap();
         let ((), renewed) = tokio::join!(note(core, leader), member.lease_keep_alive(id));
         let left = core.state.leases()[0].2;
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_lease_has_less_left_than_was_granted() {
+    fn new_lease_remaining_ttl_is_below_granted_ttl() {
         assert_eq!(Lessor::default().time(LeaderId { term: 1, node_id: 1 }, ((1, 7), 90, 90), false), Some(89));
     }
 }

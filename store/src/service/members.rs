@@ -9,26 +9,26 @@ use std::time::Duration;
 use crate::address::EndpointUrl;
 use crate::error::Error;
 
-/// A member counts as reachable once it was so for this long. etcd's 5 s begin when members connect;
-/// here they begin with the first answer to a leader, which is an election later.
+/// A member counts as healthy after being reachable for this long. etcd's 5 s start when members connect; this period starts at
+/// the first response to a leader, one election later.
 pub const HEALTHY_AFTER: Duration = Duration::from_secs(4);
-/// Part of the log that a learner must have to become a voter.
+/// Percentage of the log that a learner must have to be promoted.
 const READY_PERCENT: u64 = 90;
-/// Entries of the log that whoever leads next may lack.
+/// Maximum number of entries by which the target of a leadership transfer may lag.
 const NEXT_LEADER_LACKS_MAX: u64 = 100;
 
-/// What the leader knows of one member.
+/// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
-    /// The member.
+    /// Member ID.
     pub id: u64,
-    /// Its peer URLs.
+    /// Advertised peer URLs.
     pub urls: Vec<String>,
-    /// It was added as a learner and not promoted.
+    /// Whether it was added as a learner and has not been promoted.
     pub learner: bool,
-    /// It introduced itself once.
+    /// Whether it has ever published its attributes.
     pub started: bool,
-    /// For how long it answers without a break.
+    /// How long it has been continuously reachable; `None` if it is unreachable.
     pub reachable: Option<Duration>,
 }
 
@@ -47,7 +47,7 @@ fn healthy(known: &[Known]) -> usize {
 /// Whether a member at these URLs may be added.
 pub fn may_add(known: &[Known], urls: &[String], learner: bool, learners_max: usize, strict: bool) -> Result<(), Error> {
     let (all, started) = (voters(known).count(), voters(known).filter(|member| member.started).count());
-    // One member alone may always get a second one: so is a cluster restored.
+    // A single-member cluster may always add a second member: restoring a cluster depends on it.
     let restoring = started == 1 && all == 1;
     if strict && !learner && !restoring && started < quorum(all + 1) {
         return Err(Error::MemberNotEnoughStarted);
@@ -62,7 +62,7 @@ pub fn may_add(known: &[Known], urls: &[String], learner: bool, learners_max: us
     Ok(())
 }
 
-/// Whether a member may go.
+/// Checks whether a member may be removed.
 pub fn may_remove(known: &[Known], id: u64, strict: bool) -> Result<(), Error> {
     let member = known.iter().find(|member| member.id == id).ok_or(Error::MemberNotFound)?;
     let all = voters(known).count();
@@ -76,7 +76,7 @@ pub fn may_remove(known: &[Known], id: u64, strict: bool) -> Result<(), Error> {
     if started < quorum(all - 1) {
         return Err(Error::MemberNotEnoughStarted);
     }
-    // One that is down is no part of the quorum at work.
+    // An unreachable member is not part of the active quorum.
     if member.reachable.is_none() {
         return Ok(());
     }
@@ -102,7 +102,7 @@ pub fn is_ready(matched: u64, last: u64) -> bool {
     matched.saturating_mul(100) >= last.saturating_mul(READY_PERCENT)
 }
 
-/// Whether a member may get these URLs.
+/// Checks whether a member's peer URLs may be changed to `urls`.
 pub fn may_update(known: &[Known], id: u64, urls: &[String]) -> Result<(), Error> {
     if !known.iter().any(|member| member.id == id) {
         return Err(Error::MemberNotFound);
@@ -116,16 +116,16 @@ fn distinct(known: &[Known], urls: &[String], except: Option<u64>) -> Result<(),
     if urls.iter().any(|url| taken.contains(url)) { Err(Error::PeerUrlExists) } else { Ok(()) }
 }
 
-/// Checks what a client gives as peer URLs.
+/// Validates peer URLs supplied by a client.
 pub fn check_urls(urls: &[String]) -> Result<(), Error> {
     let sound = |url: &String| {
-        // Peers have to be told where: a port of no host says nothing to them.
+        // Peers cannot dial a URL without a host.
         url.parse::<EndpointUrl>().is_ok_and(|place| !place.host().is_empty())
     };
     if !urls.is_empty() && urls.iter().all(sound) { Ok(()) } else { Err(Error::MemberBadUrls) }
 }
 
-/// Whether a voter with that much of the log may be asked to lead: nobody writes until it has the rest.
+/// Whether a voter has enough of the log for a leadership transfer. Writes are blocked until it has caught up.
 #[must_use]
 pub fn may_lead(matched: u64, last: u64) -> bool {
     last.saturating_sub(matched) <= NEXT_LEADER_LACKS_MAX
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_only_if_a_quorum_stays() {
+    fn member_is_removed_only_if_quorum_remains() {
         assert_eq!(may_remove(&[known(1, true, LONG)], 1, true), Err(Error::MemberNotEnoughStarted));
         assert_eq!(may_remove(&[known(1, true, LONG)], 1, false), Err(Error::MemberNotEnoughStarted), "nobody would be left");
         assert_eq!(may_remove(&three(LONG), 3, true), Ok(()));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_votes_once_it_has_caught_up() {
+    fn learner_is_promoted_only_after_catching_up() {
         let learner = Known { learner: true, ..known(4, true, LONG) };
         let members = [known(1, true, LONG), learner];
         assert_eq!(may_promote(&members, 4, 95, 100, true), Ok(()));
@@ -185,13 +185,13 @@ mod tests {
     }
 
     #[test]
-    fn whoever_lacks_much_of_the_log_is_not_asked_to_lead() {
+    fn lagging_voter_is_not_a_leadership_transfer_target() {
         assert!(may_lead(5_000, 5_000) && may_lead(4_950, 5_000));
         assert!(!may_lead(0, 5_000) && !may_lead(4_800, 5_000));
     }
 
     #[test]
-    fn urls_are_http_with_a_port_or_a_sockets_file() {
+    fn peer_urls_need_http_host_and_port_or_unix_socket() {
         for sound in ["http://localhost:123", "https://[::1]:123", "unix://localhost:123", "unixs:///run/peer"] {
             assert_eq!(check_urls(&[sound.into()]), Ok(()), "{sound}");
         }

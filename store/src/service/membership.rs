@@ -21,27 +21,28 @@ use crate::raft::engine::Step;
 use crate::raft::types::{Membership, Peer};
 use crate::raft::wire;
 
-/// How often members are looked at.
+/// Interval between checks of member reachability and pending voter changes.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// A member that was silent for longer is not reachable.
+/// A member that has not responded for this long is unreachable.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// A member that ends waits no longer for another one to lead.
+/// Timeout of the leadership transfer at shutdown.
 const HAND_OVER_MAX: Duration = Duration::from_secs(1);
-/// A member that was removed may take so long to hear of it: it may be down.
+/// Timeout for notifying a member of its removal: it may be down.
 const FAREWELL_MAX: Duration = Duration::from_millis(500);
-/// Before a change is tried again.
+/// Delay before a change is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Since when each member answers without a break.
+/// Tracks how long each member has been continuously reachable.
 #[derive(Debug, Default)]
 pub struct Reachable {
     since: Mutex<BTreeMap<u64, Instant>>,
-    /// Since when this member leads: only a leader knows who answers.
+    /// When this member became leader. Only the leader tracks reachability.
     leads_since: Mutex<Option<Instant>>,
 }
 
 impl Reachable {
-    /// Notes which members answered just now; those that are new here answer since `begin`. Returns these, and who is gone.
+    /// Records the responding members, counting new ones as reachable since `begin`. Returns the newly reachable and the newly
+    /// unreachable members.
     fn note(&self, answering: &[u64], begin: Instant) -> (Vec<u64>, Vec<u64>) {
         let mut since = self.since.lock();
         let new: Vec<u64> = answering.iter().filter(|id| !since.contains_key(id)).copied().collect();
@@ -55,25 +56,26 @@ impl Reachable {
         self.since.lock().get(&id).map(|since| now.saturating_duration_since(*since))
     }
 
-    /// For how long this member leads.
+    /// How long this member has been the leader, measured from the first call.
     fn leads(&self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.leads_since.lock().get_or_insert(now))
     }
 
-    /// Nobody leads here: whoever follows knows of nobody.
+    /// Clears all state, because a follower does not track reachability.
     fn forget(&self) {
         self.since.lock().clear();
         *self.leads_since.lock() = None;
     }
 
-    /// Whether it is too early to say that a member is down.
+    /// Whether it is too early to consider a member down.
     fn may_yet_answer(&self, id: u64, now: Instant) -> bool {
         let leads_since = *self.leads_since.lock();
         self.of(id, now).is_none() && leads_since.is_none_or(|since| now.saturating_duration_since(since) < SILENCE_MAX)
     }
 }
 
-/// Makes a change through whoever leads, and waits until it is applied here, unless this member goes: nobody writes to it then.
+/// Submits a change to the leader and waits until it is applied locally, unless it removes this member, which then receives no
+/// more entries.
 pub async fn change(core: &Core, change: Change) -> Result<(), Error> {
     change_checked(core, change, core.options.strict_reconfig_check).await
 }
@@ -86,7 +88,7 @@ pub(super) async fn change_checked(core: &Core, change: Change, strict: bool) ->
         strict,
         learners_max: u32::try_from(core.options.learners_max).unwrap_or(u32::MAX),
     };
-    // Whoever asks for what is so already is refused, whoever leads.
+    // A change that is already in effect must be rejected, even if the leader changes.
     let was_so = holds(core.state.applied().1.membership(), &change);
     let changing = async {
         let mut tried = false;
@@ -96,7 +98,7 @@ pub(super) async fn change_checked(core: &Core, change: Change, strict: bool) ->
                     tried = true;
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                // An earlier leader may have made it, and not lived to say so.
+                // A previous leader may have committed the change and failed before responding.
                 Err(refused) if tried && !was_so => return if is_made(core, &change).await { Ok(0) } else { Err(refused) },
                 answer => return answer,
             }
@@ -113,15 +115,15 @@ async fn change_once(core: &Core, request: wire_pb::ChangeMembershipRequest) -> 
     }
     let answer = core.peer(leader)?.change_membership(request).await;
     answer.map(|answer| answer.into_inner().index).map_err(|status| {
-        // What the connection says, and not the leader.
+        // A status with a source is a transport error, not a response from the leader.
         let is_lost = std::error::Error::source(&status).is_some();
         if is_lost { Error::LeaderChanged } else { Error::from_message(status.message()) }
     })
 }
 
-/// Whether the members are as a change would have them.
+/// Whether the current membership reflects `change`.
 async fn is_made(core: &Core, change: &Change) -> bool {
-    // Nobody tells a member that went what became of the others.
+    // A removed member receives no more membership updates.
     let has_gone = *change == Change::Remove(core.member_id) && core.removed.is_cancelled();
     has_gone || read_index::wait(core).await.is_ok() && holds(core.state.applied().1.membership(), change)
 }
@@ -135,14 +137,14 @@ fn holds(membership: &Membership, change: &Change) -> bool {
     }
 }
 
-/// Makes a change on the leader; returns where it stands in the log.
+/// Executes a change on the leader and returns its log index.
 pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipRequest) -> Result<u64, Error> {
     if !core.leads() {
         return Err(Error::NotLeader);
     }
     let change = request.change.ok_or(Error::MemberBadUrls)?;
     if let Change::Remove(id) = change {
-        // One that is down may always go.
+        // Wait until the member's reachability is known: removing an unreachable member skips the health check.
         while core.leads() && core.reachable.may_yet_answer(id, Instant::now()) {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -179,13 +181,13 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
     }
 }
 
-/// The right to change the membership. Whoever finds another change under way asks again.
+/// Takes the membership change lock. Returns a retryable error if another change is in progress.
 fn turn(core: &Core) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
     core.changing.try_lock().map_err(|_| Error::LeaderChanged)
 }
 
-/// Lets another voter lead, once it can. Consensus takes no transfer back: one that is silent, or lacks much of the log, could leave
-/// everybody without a leader until it is there.
+/// Transfers leadership once `next` is ready. A transfer cannot be cancelled, so an unreachable or lagging target could leave the
+/// cluster without a leader until it catches up.
 pub async fn transfer(core: &Core, next: u64) -> Result<(), Error> {
     let is_ready = || -> Result<bool, Error> {
         let (matched, last) = progress(core, next)?;
@@ -201,7 +203,7 @@ pub async fn transfer(core: &Core, next: u64) -> Result<(), Error> {
     core.raft()?.transfer(next).await
 }
 
-/// Lets another member lead before this one ends, so that nobody waits for an election.
+/// Transfers leadership before shutdown, to avoid waiting for an election timeout.
 pub async fn hand_over(core: &Core) {
     let (true, Ok(Some(next))) = (core.leads(), successor(core)) else { return };
     let mut leader = core.leader.subscribe();
@@ -210,11 +212,11 @@ pub async fn hand_over(core: &Core) {
         let moved = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id != core.member_id));
         moved.await.map(drop).map_err(|_| Error::Stopped)
     };
-    // Without an answer the others elect one as they do after a crash.
+    // If the transfer fails, the other members elect a leader as they do after a crash.
     drop(tokio::time::timeout(HAND_OVER_MAX, moved).await);
 }
 
-/// Who leads next where the leader goes: of the other voters that answer, the one with most of the log.
+/// Picks the next leader: the most up-to-date of the other reachable voters.
 fn successor(core: &Core) -> Result<Option<u64>, Error> {
     let (others, _) = answering_voters(core)?;
     Ok(others.into_iter().max_by_key(|voter| progress(core, *voter).map_or(0, |(matched, _)| matched)))
@@ -229,15 +231,16 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     let membership = core.membership()?;
     let votes = membership.membership().voter_ids().any(|voter| voter == id);
     if votes && id == core.member_id {
-        // Another one leads first, so that nobody waits for an election.
+        // Transfer leadership first, to avoid waiting for an election timeout.
         let next = successor(core)?.ok_or(Error::MemberNotEnoughStarted)?;
         transfer(core, next).await?;
         return Err(Error::NotLeader);
     }
-    // Nobody knows afterwards where it is.
+    // Create the client first: the member's URL is unavailable after its removal.
     let mut gone = core.network.client(id, peer(core, id)?.url());
     let index = core.raft()?.change(if votes { Step::RemoveVoter(id) } else { Step::RemoveLearner(id) }).await?;
-    // Nobody writes to it any more. If this is lost it finds out by asking, as long as the others are there.
+    // The member receives no more entries. If this notification is lost, it detects its removal by querying the others, provided
+    // they are still running.
     let farewell = gone.removed(wire_pb::RemovedRequest { member: id });
     if !matches!(tokio::time::timeout(FAREWELL_MAX, farewell).await, Ok(Ok(_))) {
         tracing::debug!(id = format!("{id:x}"), "a member may not have been notified of its removal");
@@ -249,12 +252,12 @@ fn peer(core: &Core, id: u64) -> Result<Peer, Error> {
     core.membership()?.membership().get_node(&id).cloned().ok_or(Error::MemberNotFound)
 }
 
-/// How much of the log a member has, and how much there is.
+/// Returns a member's matched index and the leader's last log index.
 fn progress(core: &Core, id: u64) -> Result<(u64, u64), Error> {
     Ok(core.raft()?.progress(id))
 }
 
-/// What the leader knows of all members.
+/// Returns the leader's view of all members.
 fn known(core: &Core) -> Result<Vec<Known>, Error> {
     let membership = core.membership()?;
     let now = Instant::now();
@@ -268,12 +271,12 @@ fn known(core: &Core) -> Result<Vec<Known>, Error> {
     Ok(membership.membership().nodes().map(one).collect())
 }
 
-/// Watches over the members while this one leads: who answers, and who is ready to vote.
+/// While this member is the leader, tracks member reachability and promotes joining voters that have caught up.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Whoever answers a new leader at once was there before, as it was for etcd, whose members all know who is connected:
-    // otherwise every change of leader would refuse changes of membership for a while.
+    // Members that respond promptly to a new leader are assumed to have been reachable all along (in etcd, every member tracks
+    // connections). Otherwise membership changes would be rejected for a while after every leader change.
     let began = Instant::now();
     loop {
         tokio::select! {
@@ -302,7 +305,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// The change of voters that a leader makes without being asked.
+/// Returns the next voter change that the leader should make automatically.
 fn due(core: &Core) -> Option<Change> {
     let membership = core.membership().ok()?;
     half_made(membership.membership()).or_else(|| joining(core).map(Change::Promote))
@@ -317,15 +320,15 @@ async fn make_due(core: &Core) -> Result<(), Error> {
     }
 }
 
-/// Voters change in two steps, between which both the old and the new ones must have a quorum. The second is left undone where
-/// whoever asked goes away, or the leader does; the same change once more makes it.
+/// Returns the change that is stuck in joint consensus, where both the old and the new voters need a quorum. The second step is
+/// skipped if the request is cancelled or the leader fails; repeating the change completes it.
 fn half_made(membership: &Membership) -> Option<Change> {
     let [old, new] = membership.get_joint_config().as_slice() else { return None };
     let goes = old.difference(new).next().copied().map(Change::Remove);
     goes.or_else(|| new.difference(old).next().copied().map(Change::Promote))
 }
 
-/// Which peers are there, as far as this member can tell: a leader hears of all, whoever follows of the leader alone.
+/// Returns reachability by peer ID: of all peers on the leader, and of only the leader on a follower.
 pub fn there(core: &Core) -> BTreeMap<u64, bool> {
     if !core.leads() {
         let is_heard = core.leadership.borrow().leader_id.is_some();
@@ -344,7 +347,7 @@ fn answering(core: &Core) -> Vec<u64> {
     answering
 }
 
-/// The other voters that answer this leader, and how many vote.
+/// Returns the other reachable voters and the total number of voters.
 pub fn answering_voters(core: &Core) -> Result<(Vec<u64>, usize), Error> {
     let (membership, mut answering) = (core.membership()?, answering(core));
     let voters: Vec<u64> = membership.membership().voter_ids().collect();
@@ -352,7 +355,7 @@ pub fn answering_voters(core: &Core) -> Result<(Vec<u64>, usize), Error> {
     Ok((answering, voters.len()))
 }
 
-/// A member that should vote, has caught up and does not vote yet.
+/// Finds a member that was added as a voter, has caught up and awaits promotion.
 fn joining(core: &Core) -> Option<u64> {
     let membership = core.membership().ok()?;
     let membership: &Membership = membership.membership();
@@ -368,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_reachable_since_its_last_silence() {
+    fn reachable_duration_restarts_after_an_outage() {
         let reachable = Reachable::default();
         let begin = Instant::now();
         let later = |seconds| begin + Duration::from_secs(seconds);
@@ -381,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_from_the_members_where_its_answer_was_lost() {
+    fn applied_change_is_detected_from_membership() {
         let peer = |url: &str, learner| Peer { urls: vec![url.to_owned()], learner, ..Peer::default() };
         let members = BTreeMap::from([(1, peer("http://a:1", false)), (2, peer("http://b:1", true))]);
         let membership = Membership::new(vec![[1].into()], members).unwrap();
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_is_half_made_is_told_from_the_old_and_the_new_voters() {
+    fn incomplete_change_is_derived_from_joint_configuration() {
         let of = |voters: &[&[u64]]| {
             let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, Peer::default())).collect();
             half_made(&Membership::new(voters.iter().map(|ids| ids.iter().copied().collect()).collect(), members).unwrap())
@@ -408,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_takes_nobody_for_down_too_early() {
+    fn new_leader_waits_before_considering_a_member_down() {
         let reachable = Reachable::default();
         let begin = Instant::now();
         assert!(reachable.may_yet_answer(2, begin), "it has not begun to look");

@@ -9,128 +9,129 @@ use crate::limits;
 use crate::log_version::LogVersion;
 use crate::tls::TlsFiles;
 
-/// What a new member's cluster is like.
+/// Whether a new member bootstraps a cluster or joins one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClusterState {
-    /// It begins with this member.
+    /// Bootstrap a new cluster.
     #[default]
     New,
-    /// It runs, and was told of this member.
+    /// Join a running cluster to which this member has been added.
     Existing,
 }
 
-/// How history goes by itself.
+/// Retention policy of automatic compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// What is older than this.
+    /// Compact history older than this.
     Periodic(Duration),
-    /// All but this many revisions.
+    /// Keep this many revisions.
     Revision(i64),
 }
 
-/// Plain data; the defaults of [`Options::new`] work.
+/// A member's configuration. [`Options::new`] provides working defaults.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Name of this member; one of `initial_cluster`.
     pub name: String,
-    /// Where log and state live.
+    /// Directory of the log and the state.
     pub data_dir: PathBuf,
-    /// Where the log lives, if not in `data_dir`.
+    /// Directory of the log, if not in `data_dir`.
     pub log_dir: Option<PathBuf>,
-    /// Whether what is applied also stands in the data directory as etcd's log has it, for etcd's tools: in how many files, where
-    /// zero is as many as it takes.
+    /// If set, applied entries are also written to the data directory in etcd's WAL format, for etcd's tools. The value is the
+    /// number of files to keep; zero is unlimited.
     pub transcript: Option<u64>,
-    /// Where clients are served.
+    /// Listen URLs for client traffic.
     pub listen_client: Vec<EndpointUrl>,
-    /// Where clients are served HTTP alone; if anywhere, the others serve gRPC alone.
+    /// Listen URLs for HTTP-only client traffic. If any are set, `listen_client` serves only gRPC.
     pub listen_client_http: Vec<EndpointUrl>,
-    /// Where metrics and health are served, beside the client ports.
+    /// Listen URLs for metrics and health checks, in addition to the client ports.
     pub listen_metrics: Vec<EndpointUrl>,
-    /// Whether the metrics say how long each call took.
+    /// Whether metrics include the latency of each RPC.
     pub extensive_metrics: bool,
-    /// Requests that take longer are told to the log; zero is none.
+    /// Requests that take longer are logged; zero disables this.
     pub slow_request: Duration,
-    /// What clients are told.
+    /// URLs advertised to clients.
     pub advertise_client_urls: Vec<String>,
-    /// Where peers are served.
+    /// Listen URLs for peer traffic.
     pub listen_peer: Vec<EndpointUrl>,
-    /// What peers are told; empty means the URLs in `initial_cluster`.
+    /// URLs advertised to peers; empty means the URLs in `initial_cluster`.
     pub advertise_peer_urls: Vec<String>,
-    /// All members: name and peer URL; a name may come more than once. The same list on every member.
+    /// Name and peer URL of every member; a name may be repeated. Must be the same on all members.
     pub initial_cluster: Vec<(String, String)>,
-    /// Whether the cluster begins now.
+    /// Whether to bootstrap a new cluster or join an existing one.
     pub initial_cluster_state: ClusterState,
-    /// Tells clusters with the same URLs apart.
+    /// Distinguishes clusters with the same URLs.
     pub initial_cluster_token: String,
-    /// Goes on alone, with what this member has.
+    /// Restart as a single-member cluster with this member's data.
     pub force_new_cluster: bool,
-    /// Identity towards clients.
+    /// TLS configuration for client connections.
     pub client_tls: Option<TlsFiles>,
-    /// Whether the common name of a client's certificate says which user it is, where it shows no token.
+    /// Whether a client without a token is authenticated by its certificate's common name.
     pub certificates_name_users: bool,
-    /// Identity towards peers; without it they talk in the clear.
+    /// TLS configuration for peer connections; without it they are plaintext.
     pub peer_tls: Option<TlsFiles>,
-    /// The address of this machine from which peers are called, if not any.
+    /// Source address of outgoing peer connections; `None` lets the OS choose.
     pub peer_address: Option<IpAddr>,
-    /// Bytes that RocksDB may use for all caches and buffers together. While a member rests it takes less than half of them.
+    /// Memory budget in bytes for all RocksDB caches and buffers. An idle member uses less than half of it.
     pub rocksdb_bytes: usize,
     /// Time between heartbeats.
     pub heartbeat: Duration,
     /// Bounds of the election timeout.
     pub election: (Duration, Duration),
-    /// Whether a member asks before it campaigns.
+    /// Whether Raft's pre-vote phase is enabled.
     pub pre_vote: bool,
-    /// Entries after which the state is flushed and the log before that may go.
+    /// Number of entries after which the state is flushed, so that the log up to there can be purged.
     pub flush_entries: u64,
     /// Entries kept for followers that are behind; beyond them they get a snapshot.
     pub keep_entries: u64,
-    /// Bytes of keys and values beyond which writes are refused; 0 is no bound.
+    /// Storage quota for keys and values, above which writes are rejected; 0 is unlimited.
     pub quota_bytes: u64,
-    /// Bytes of one request.
+    /// Maximum size of a request.
     pub request_bytes_max: usize,
-    /// Operations in one branch of a transaction.
+    /// Maximum number of operations in one branch of a transaction.
     pub txn_operations_max: usize,
-    /// Streams on one connection of a client.
+    /// Maximum number of concurrent streams per client connection.
     pub concurrent_streams_max: u32,
     /// Whether changes of membership that endanger the quorum are refused.
     pub strict_reconfig_check: bool,
-    /// Learners at a time.
+    /// Maximum number of learners in the cluster.
     pub learners_max: usize,
-    /// How history goes by itself.
+    /// Automatic compaction policy; `None` disables it.
     pub auto_compaction: Option<AutoCompaction>,
-    /// An idle watch that asked for progress hears of it this often.
+    /// Interval between progress notifications on idle watches that requested them.
     pub watch_progress_interval: Duration,
-    /// Time between checks that all members hold the same; zero is never.
+    /// Interval between cross-member corruption checks; zero disables them.
     pub corrupt_check_interval: Duration,
-    /// Time between looks whether something was compacted, after which the members are compared.
+    /// Interval of polling for a new compaction, after which the members' hashes are compared.
     pub compaction_check_interval: Option<Duration>,
-    /// How many revisions go from the disk at a time after a compaction, and the time between.
+    /// Batch size, and delay between batches, for deleting compacted revisions from disk.
     pub compaction_steps: (usize, Duration),
-    /// Whether what the others hold is compared before clients are served.
+    /// Whether to run a corruption check against the other members before serving clients.
     pub initial_corrupt_check: bool,
-    /// Whether clients that ask for the health of gRPC are sent elsewhere while the member defragments.
+    /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
     pub leaves_to_defragment: bool,
-    /// Whether the error stream tells under which name clients call, as Go's programs do it for `GODEBUG=http2debug=2`.
+    /// Whether to log the `:authority` of client requests to stderr, as Go programs do with `GODEBUG=http2debug=2`.
     pub tells_authorities: bool,
     /// Whether HTTP and JSON are served under `/v3/`.
     pub gateway: bool,
-    /// Pages of which origins may call from browsers: those that are named, any with `*` or where none is. Without a list nobody
-    /// tells browsers, and they let no page of another origin read what is answered.
+    /// Allowed CORS origins; `*` or an empty list allows any. With `None`, no CORS headers are sent, so browsers block
+    /// cross-origin reads.
     pub origins: Option<Vec<String>>,
-    /// How often a silent client is asked whether it is there, and how long it may take; zero is never.
+    /// Keepalive ping interval and timeout for idle client connections; zero disables pings.
     pub client_keep_alive: (Duration, Duration),
-    /// How tokens of users are made: etcd's `--auth-token`.
+    /// Auth token type and settings: etcd's `--auth-token`.
     pub auth_token: String,
-    /// How long a simple token lives unused.
+    /// Idle time after which a simple token expires.
     pub auth_token_ttl: Duration,
     /// Rounds of bcrypt, as a power of two.
     pub bcrypt_cost: u32,
-    /// The newest version of the log that this member knows. With an earlier one it keeps its cluster there, as an earlier build does.
+    /// The newest log version that this member supports. Setting an older one holds the cluster at that version, as running an
+    /// older release does.
     pub log_version: LogVersion,
 }
 
 impl Options {
-    /// With defaults for everything but the identity and the addresses.
+    /// Creates options with defaults for everything except the identity and the addresses.
     #[must_use]
     pub fn new(
         name: &str,
@@ -189,7 +190,7 @@ impl Options {
         }
     }
 
-    /// Serves clients with TLS under an identity.
+    /// Enables TLS on the `listen_client` URLs.
     #[must_use]
     pub fn with_client_tls(mut self, files: TlsFiles) -> Self {
         for listen in &mut self.listen_client {
@@ -199,7 +200,7 @@ impl Options {
         self
     }
 
-    /// Talks to peers with TLS under an identity.
+    /// Enables TLS for peer traffic.
     #[must_use]
     pub fn with_peer_tls(mut self, files: TlsFiles) -> Self {
         for listen in &mut self.listen_peer {

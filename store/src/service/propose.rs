@@ -20,9 +20,9 @@ use crate::limits::{BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX, PROPOSAL_TIMEOUT};
 use crate::raft::framed::unary::{self, Question, Unanswered};
 use crate::raft::types::LeaderId;
 
-/// Batches under way: enough that the next one is written while the last is on its way to the followers.
+/// Maximum batches in flight: enough to write the next batch while the previous one is being replicated.
 const UNDER_WAY_MAX: usize = 3;
-/// After a refusal, before the leader is looked up again.
+/// Delay after a rejected batch, before the leader is looked up again.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 
 /// Proposes an operation and waits for its result.
@@ -30,7 +30,7 @@ pub async fn submit(core: &Core, caller: &Caller, operation: Operation) -> Answe
     submit_to(core, caller, operation, None).await
 }
 
-/// Proposes what the store itself wants under one leader, and what is wrong under any other.
+/// Proposes an internal operation that is valid only under `leader`.
 pub async fn submit_under(core: &Core, leader: LeaderId, operation: Operation) -> Answer {
     submit_to(core, &Caller::Trusted, operation, Some(leader)).await
 }
@@ -55,7 +55,7 @@ async fn submit_to(core: &Core, caller: &Caller, operation: Operation, only: Opt
     }
 }
 
-/// A caller that goes away no longer waits.
+/// Removes the waiter when the caller's future is dropped.
 struct Forget<'a> {
     core: &'a Core,
     number: u64,
@@ -85,26 +85,26 @@ fn size(operation: &Operation) -> usize {
     }
 }
 
-/// The pause after a refusal. The mistake of believing late ones shows only where there are some.
+/// The delay after a rejection. Lengthened for the `LateRefusal` injected bug, which only shows when rejections are late.
 fn refused_pause() -> Duration {
     if fault::makes(InjectedBug::LateRefusal) { REFUSED_PAUSE * 50 } else { REFUSED_PAUSE }
 }
 
-/// What is on its way to a leader.
+/// Number of batches and proposals in flight to the leader.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     batches: usize,
     proposals: usize,
 }
 
-/// Whether a batch is sent now. Each is a round of all members and a write to every disk: one that is small beside what is
-/// under way costs everybody more time than it saves its own proposals, so these wait for others, or for a batch to come back.
-/// Where nothing is under way nobody waits.
+/// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every member. For a batch that is small
+/// relative to the in-flight load this outweighs the latency saved, so it waits for more proposals or for another batch to
+/// complete. With nothing in flight, it never waits.
 fn is_worth_a_round(waiting: usize, is_full: bool, under_way: Load) -> bool {
     under_way.batches == 0 || under_way.batches < UNDER_WAY_MAX && (is_full || waiting * 2 >= under_way.proposals)
 }
 
-/// A batch that counts as under way until it is dropped.
+/// Guard that counts a batch as in flight until it is dropped.
 struct UnderWay {
     load: Arc<watch::Sender<Load>>,
     proposals: usize,
@@ -129,12 +129,12 @@ impl Drop for UnderWay {
     }
 }
 
-/// Proposals that will go together.
+/// Proposals collected for the next batch.
 #[derive(Default)]
 struct Gathered {
     numbers: Vec<u64>,
     bytes: usize,
-    /// What no longer fitted.
+    /// The proposal that exceeded the size limit; it starts the following batch.
     left: Option<u64>,
 }
 
@@ -162,7 +162,7 @@ impl Gathered {
     }
 }
 
-/// Takes what waits and sends it, until the member stops.
+/// Batches and sends queued proposals until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
     let mut leader = core.leader.subscribe();
     let mut gathered = Gathered::default();
@@ -194,7 +194,7 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
                 Some(number) => gathered.add(&core, number),
                 None => return,
             },
-            // Its sender is `load`.
+            // Cannot fail: the sender, `load`, outlives the loop.
             _ = changes.changed() => {}
             changed = leader.changed() => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
@@ -204,7 +204,7 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
 
 async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
     let Some(taken) = core.waiters.take(&numbers, leader) else {
-        // A later leader is at work; this member is about to hear of it.
+        // There is a newer leader, which `core.leader` will report shortly.
         tokio::time::sleep(refused_pause()).await;
         core.waiters.refused(&numbers, None);
         return;
@@ -234,7 +234,7 @@ async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
             tokio::time::sleep(refused_pause()).await;
             core.waiters.refused(&numbers, Some(leader));
         }
-        // Unknown: apply decides, or the next leader's first entry does.
+        // The outcome is resolved when the batch or the next leader's first entry is applied.
         Err(error) => tracing::debug!(%error, "the outcome of a batch of proposals is unknown"),
     }
 }
@@ -247,7 +247,7 @@ async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<b
     let answer = while_it_leads(leader, core.leader.subscribe(), core.ask(leader, question)).await?;
     match answer {
         Ok(unary::Answer::Propose(answer)) => Ok(answer.accepted),
-        // Nobody has heard of them.
+        // The proposals were never sent, so retrying is safe.
         Err(Unanswered::Unasked(error)) => {
             tracing::debug!(%error, "cannot forward proposals");
             Ok(false)
@@ -260,8 +260,8 @@ async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<b
     }
 }
 
-/// Waits for what a leader answers until there is another one: who was cut off answers nobody, and what is under way to it would
-/// keep others from the next one.
+/// Waits for the leader's response until another leader is elected. A partitioned leader never responds, and batches in flight to
+/// it would block batches for its successor.
 async fn while_it_leads<T>(
     leader: LeaderId,
     mut leaders: watch::Receiver<Option<LeaderId>>,
@@ -279,13 +279,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_was_cut_off_holds_nothing_back_once_there_is_another() {
+    async fn request_to_partitioned_leader_ends_when_leader_changes() {
         let [first, second] = [1, 2].map(|term| LeaderId { term, node_id: term });
         let leaders = watch::Sender::new(Some(first));
         let silence = || std::future::pending::<()>();
         let waiting = while_it_leads(first, leaders.subscribe(), silence());
         let change = async {
-            // Nobody leads for a while: the first one may still answer.
+            // While there is no leader, the first one may still respond.
             leaders.send_replace(None);
             tokio::time::sleep(PROPOSAL_TIMEOUT / 4).await;
             leaders.send_replace(Some(second));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_goes_when_nothing_is_under_way_or_when_it_is_large_beside_it() {
+    fn batch_is_sent_when_idle_or_large_relative_to_in_flight_load() {
         let under_way = |batches, proposals| Load { batches, proposals };
         for (waiting, is_full, load, goes) in [
             (1, false, under_way(0, 0), true),

@@ -13,18 +13,18 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::limits::PROPOSAL_TIMEOUT;
 
-/// How often a member looks at its room.
+/// Interval between quota checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An alarm is cleared at one look of so many.
+/// Clearing the alarm is attempted once per this many checks.
 const LOOKS: u32 = 10;
-/// How often somebody who waits for room looks for it.
+/// Poll interval of a write that waits for compaction to free space.
 const CLEANING_INTERVAL: Duration = Duration::from_millis(50);
-/// What a lease takes.
+/// Quota cost of a lease.
 const LEASE_BYTES: u64 = 64;
-/// What a key takes beside itself and its value.
+/// Storage overhead per key, in addition to the key and value.
 const KEY_BYTES: usize = 49;
 
-/// The room that an operation may take.
+/// Returns the maximum quota cost of an operation, in bytes.
 #[must_use]
 pub fn cost(operation: &Operation) -> u64 {
     let bytes = match operation {
@@ -52,23 +52,23 @@ fn txn_cost(request: &pb::TxnRequest) -> usize {
     branch(&request.success).max(branch(&request.failure))
 }
 
-/// Whether an operation fits. Zero is no bound.
+/// Whether an operation fits in the quota. A quota of zero is unlimited.
 #[must_use]
 pub fn fits(used: u64, quota: u64, cost: u64) -> bool {
     quota == 0 || cost == 0 || used.saturating_add(cost) <= quota
 }
 
-/// Refuses an operation for which there is no room, and raises the alarm.
+/// Rejects an operation that would exceed the quota, and raises the NOSPACE alarm.
 pub async fn check(core: &Core, operation: &Operation) -> Result<(), Error> {
     let cost = cost(operation);
     if fits(core.state.database().bytes(), core.options.quota_bytes, cost) {
         return Ok(());
     }
-    // Every write is as large as what may come to it: this comes seldom.
+    // Boxed so that this rare path does not enlarge the future of every write.
     Box::pin(wait_for_room(core, cost)).await
 }
 
-/// What was compacted goes in a moment: whoever waits for that keeps all the others from an alarm.
+/// Waits for compacted revisions to be deleted before raising the alarm, which would block all other writers too.
 async fn wait_for_room(core: &Core, cost: u64) -> Result<(), Error> {
     let enough = || fits(core.state.database().bytes(), core.options.quota_bytes, cost);
     let cleaned = async {
@@ -79,7 +79,7 @@ async fn wait_for_room(core: &Core, cost: u64) -> Result<(), Error> {
     if !is_raised(core) && tokio::time::timeout(PROPOSAL_TIMEOUT, cleaned).await.is_ok() && enough() {
         return Ok(());
     }
-    // Clients try again and again: one line, and one entry of the log, are enough for all of them.
+    // Clients keep retrying: warn and propose the alarm only once.
     if !is_raised(core) {
         tracing::warn!("database space exceeded; writes are rejected until history is compacted or keys are deleted");
         change(core, AlarmAction::Activate).await?;
@@ -87,7 +87,7 @@ async fn wait_for_room(core: &Core, cost: u64) -> Result<(), Error> {
     Err(Error::NoSpace)
 }
 
-/// Whether this member's alarm is known already.
+/// Whether this member's NOSPACE alarm is active.
 fn is_raised(core: &Core) -> bool {
     core.state.alarms().contains(&(pb::AlarmType::Nospace as i32, core.member_id))
 }
@@ -97,8 +97,8 @@ async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
     propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await.map(drop)
 }
 
-/// Raises this member's alarm where others had room for what it has not, and clears it once there is room again, which etcd leaves
-/// to a person.
+/// Raises this member's alarm when writes accepted by other members exceed its quota, and clears it once space is available,
+/// which is a manual step in etcd.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -120,7 +120,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// Whether enough is free that the alarm will not be raised again at once.
+/// Whether enough space is free that clearing the alarm will not immediately raise it again.
 fn has_room(used: u64, quota: u64) -> bool {
     quota == 0 || used <= quota / 10 * 9
 }
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_takes_room_is_measured() {
+    fn only_operations_that_add_data_have_a_cost() {
         let put = |bytes: usize| pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() };
         assert_eq!(cost(&Operation::Put(put(100))), 151);
         assert_eq!(cost(&Operation::DeleteRange(Default::default())), 0);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_refuses_what_does_not_fit_and_the_alarm_ends_with_room() {
+    fn quota_rejects_excess_and_alarm_clears_at_90_percent() {
         assert!(fits(1000, 0, 1000));
         assert!(fits(900, 1000, 100));
         assert!(!fits(901, 1000, 100));

@@ -19,17 +19,17 @@ use crate::error::Error;
 use crate::raft::framed::reverse::offer;
 use crate::raft::framed::unary::Unanswered;
 
-/// How often a follower calls its leader where its clients give it no reason to, and a leader looks who called.
+/// Interval at which a follower probes its leader, even without client traffic, and the leader checks for those probes.
 const CALL_INTERVAL: Duration = Duration::from_secs(1);
-/// Whoever has not called for so long cannot.
+/// A member that has sent no request for this long is considered unable to connect.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// When each member has called this one last, since this one leads.
+/// The time of each member's last request to this member since it became leader.
 #[derive(Debug, Default)]
 pub struct Callers(Mutex<BTreeMap<u64, Instant>>);
 
 impl Callers {
-    /// A member asks something.
+    /// Records a request from `member`.
     pub fn note(&self, member: u64, now: Instant) {
         self.0.lock().insert(member, now);
     }
@@ -38,8 +38,9 @@ impl Callers {
         self.0.lock().clear();
     }
 
-    /// Whether a quorum of `voters` can no longer call this member, though `others` of them answer it and could do without
-    /// it. Those that never called are no news: where a network lets nobody call, another leader would be no better.
+    /// Whether a quorum of `voters` has lost the ability to dial this member, although the reachable voters in `others` could
+    /// form a quorum without it. Members that never connected do not count as lost: if the network blocks all of them, another
+    /// leader would do no better.
     fn are_lost(&self, others: &[u64], voters: usize, now: Instant) -> bool {
         let last = self.0.lock();
         let is_silent = |member: &&u64| last.get(member).is_some_and(|last| now.saturating_duration_since(*last) > SILENCE_MAX);
@@ -48,10 +49,11 @@ impl Callers {
     }
 }
 
-/// Connections on which this leader offers to answer, by member.
+/// Reverse connections opened by this leader, by member ID.
 type Offered = BTreeMap<u64, AbortOnDropHandle<Result<(), IoError>>>;
 
-/// Calls whoever leads now and then; where this member does, looks whether the others still call it.
+/// On a follower, probes the leader periodically. On the leader, maintains reverse connections and checks that followers can
+/// still connect.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(CALL_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -72,7 +74,7 @@ pub async fn run(core: Arc<Core>) {
     }
 }
 
-/// Finds out whether the leader can be called, and whether it still counts this member as one.
+/// Checks whether the leader can be dialed and whether this member has been removed.
 async fn call(core: &Core) {
     let Some(leader) = core.leader() else { return };
     let Ok(question) = read_index::question(core).await else { return };
@@ -85,7 +87,7 @@ async fn call(core: &Core) {
     core.network.offers().note(leader.node_id, matches!(answer, Ok(Ok(_))));
 }
 
-/// Offers every other member to ask here, anew where that has ended.
+/// Opens a reverse connection to every other member, replacing closed ones.
 fn offer_to_all(core: &Arc<Core>, offered: &mut Offered) {
     let Ok(membership) = core.membership() else { return };
     offered.retain(|_, offer| !offer.is_finished());
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_cut_off_once_a_quorum_no_longer_calls_it() {
+    fn leader_is_isolated_when_quorum_stops_connecting() {
         let (callers, begin) = (Callers::default(), Instant::now());
         let later = begin + SILENCE_MAX + CALL_INTERVAL;
         assert!(!callers.are_lost(&[2, 3], 3, later), "nobody ever could");

@@ -21,19 +21,19 @@ use crate::raft::framed::unary::{Answer, Question};
 use crate::raft::types::Vote;
 use crate::raft::wire;
 
-/// Before a failed confirmation is tried again.
+/// Delay before a failed confirmation is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A single confirmation that takes longer is tried again, perhaps with another leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a round waits at most for readers that were served a moment ago.
+/// Maximum time that a round waits for recently served readers to send their next read.
 const GATHERING: Duration = Duration::from_millis(1);
 
-/// Waits until local state holds everything that was committed when this was called. Returns when a quorum had said what that is,
-/// if one had to be asked.
+/// Waits until the local state holds everything that was committed before this call. Returns the time at which a quorum confirmed
+/// the read index, or `None` if no confirmation was needed.
 pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
     if has_everything(core) || fault::makes(InjectedBug::StaleRead) {
-        // No other read is answered either while consensus stands still there.
+        // Block like any other read while consensus is paused at these fail points.
         fail_points::pass(FailPoint::BeforeSave).await;
         fail_points::pass(FailPoint::AfterSave).await;
         return Ok(None);
@@ -63,8 +63,8 @@ pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
     core.wait_applied(index).await.map(Some)
 }
 
-/// Whether nothing can have been acknowledged that is not applied here: there is no other member, this one leads, and what
-/// earlier leaders had written is applied. A member that does not vote yet may answer its clients before this one has applied.
+/// Whether every acknowledged write is applied locally: this is the only member, it is the leader, and the entries of earlier
+/// leaders are applied. Learners count as members because they may acknowledge a write before the leader applies it.
 fn has_everything(core: &Core) -> bool {
     let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
     let is_only = core.membership().is_ok_and(|membership| membership.membership().nodes().count() == 1);
@@ -77,7 +77,7 @@ async fn confirm(core: &Core) -> Result<u64, Error> {
     receiver.await.map_err(|_| Error::Stopped)?
 }
 
-/// Confirms for all that wait, again and again, until the member stops.
+/// Runs confirmation rounds for the queued reads until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
     let (mut served, mut canvass) = (0, LeadershipCheck::default());
     loop {
@@ -90,19 +90,19 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
         gather(&mut queue, &mut waiting, served).await;
         served = waiting.len();
         let asking = tokio::time::timeout(CONFIRMATION_TIMEOUT, ask(&core, &mut canvass));
-        // A member that stops lets go of its files at once.
+        // Cancel on shutdown, so that the member releases its files promptly.
         let Some(answer) = core.stop.run_until_cancelled(asking).await else { return };
         let result = answer.unwrap_or(Err(Error::Timeout));
         for reader in waiting {
-            // The reader may have gone.
+            // The read may have been cancelled.
             drop(reader.send(result.clone()));
         }
     }
 }
 
-/// Takes all that wait. Readers that were just served mostly read again at once, so that a round that begins with the first
-/// of them would be followed by one for the others: it waits for half as many as last time, for a moment at most. One reader
-/// alone never waits.
+/// Drains the queue. Readers that were just served usually read again immediately, and starting a round for the first would force
+/// another round for the rest. So this waits briefly for half as many readers as the last round served. A single reader never
+/// waits.
 async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>, served: usize) {
     let take = |queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>| {
         while let Ok(next) = queue.try_recv() {
@@ -119,22 +119,22 @@ async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Conf
                 waiting.push(next);
             }
         };
-        // Whoever came in time is served, whether or not enough came.
+        // On timeout, serve the readers that have arrived.
         drop(tokio::time::timeout(GATHERING, more).await);
         take(queue, waiting);
     }
 }
 
-/// The index that a read at `member` has to wait for, if that member's vote and this leader's are a quorum: the member read
-/// its vote after the read had begun, this leader looks at its own now. Otherwise all have to be asked.
+/// Returns the read index for `member` if its vote and this leader's form a quorum; both votes were read after the read started.
+/// On `None`, all voters must be queried.
 pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
     let office = LeaderState::of(core).await.ok()?;
     office.confirmed_by(&[office.own(), (member, vote.leader_id)])
 }
 
-/// What a follower asks its leader.
+/// Builds a follower's read index request.
 pub async fn question(core: &Core) -> Result<Question, Error> {
-    // Read once the reads that wait had begun: that is what makes it worth something.
+    // The vote only confirms reads that started before it was read.
     let vote = core.raft()?.vote().await?;
     Ok(Question::ReadIndex(wire_pb::ReadIndexRequest { member: core.member_id, vote: Some(wire::vote(&vote)) }))
 }

@@ -29,18 +29,18 @@ use crate::socket::Bound;
 use crate::state::rocks::Budget;
 use crate::tls::{self, Connection};
 
-/// How often counters of the log are brought up to date while nobody reads them.
+/// Interval at which the log progress metrics are refreshed between scrapes.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
-/// Where peers come in.
+/// A source of incoming peer connections.
 pub(super) enum Entrance {
-    /// A socket, and the TLS that is spoken there.
+    /// A socket and its TLS configuration.
     Socket(Bound, Option<Arc<rustls::ServerConfig>>),
-    /// Whoever hands over connections.
+    /// Connections supplied through a channel.
     Streams(mpsc::Receiver<std::io::Result<Connection>>),
 }
 
-/// Starts consensus; a new cluster begins with these members.
+/// Starts consensus. If `members` is not empty, bootstraps a new cluster with them.
 pub(super) async fn consensus(
     core: Arc<Core>,
     members: BTreeMap<u64, Peer>,
@@ -50,7 +50,7 @@ pub(super) async fn consensus(
 ) -> Result<(), StartError> {
     let machine = Machine::new(core.state.clone(), core.waiters.clone(), core.metrics.clone(), core.cleaning_pace())
         .writing(queues.transcript);
-    // Goes on where an earlier process ended.
+    // Resume any physical compaction that the previous process left unfinished.
     machine.clean();
     tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
     let raft = Engine::start(core.member_id, &core.options, core.network.clone(), core.log.clone(), machine).await?;
@@ -76,7 +76,7 @@ pub(super) async fn consensus(
     }
     tokio::spawn(introduce(core.clone()));
     if core.is_alone() {
-        // Nobody else could lead, so there is nothing to wait for.
+        // The only voter does not need to wait for an election timeout.
         raft.campaign().await?;
     }
     if !members.is_empty() {
@@ -125,7 +125,7 @@ async fn beat(core: Arc<Core>, raft: Engine) {
     let mut leader = core.leader.subscribe();
     loop {
         let due = async {
-            // Whoever leads nobody is not woken.
+            // Do not wake on ticks unless this member is the leader.
             let leads = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id == core.member_id)).await.is_ok();
             interval.tick().await;
             leads && raft.heartbeat().await.is_ok()
@@ -136,7 +136,7 @@ async fn beat(core: Arc<Core>, raft: Engine) {
     }
 }
 
-/// Keeps what the rest of the member knows of the leader up to date.
+/// Publishes Raft leadership changes to the member's other components.
 async fn follow_leader(core: Arc<Core>, raft: Engine) {
     let mut roles = raft.roles();
     let patience = leader_contact::patience(core.options.election);
@@ -160,7 +160,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
                 tracing::info!(leader_id, term, "{what}");
             }
             let leader_id = if membership.membership().voter_ids().eq([core.member_id]) {
-                // Nobody has to be heard.
+                // The only voter needs no contact with other members.
                 leader_id
             } else {
                 let silence = if leads { raft.quorum_silence() } else { core.heard.silence() };
@@ -180,7 +180,7 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
         crate::buffer_pool::tidy();
         tokio::select! {
             changed = roles.changed() => if changed.is_err() { break },
-            // What each commit changes is worth a look now and then, not a wake-up each time.
+            // Poll commit progress instead of waking on every commit.
             () = tokio::time::sleep(PROGRESS_PERIOD.min(patience / 2)) => {}
             () = core.stop.cancelled() => break,
         }
@@ -190,22 +190,22 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
         tracing::error!(error = why, "consensus has stopped; this member must be restarted");
         core.state.failed().cancel();
     }
-    // Without consensus nobody is known to lead.
+    // Report no leader once consensus has stopped.
     core.leader.send_replace(None);
     core.leadership.send_modify(|leadership| leadership.leader_id = None);
 }
 
-/// Where the revisions of a restored store go on. Nobody writes a million times a second, so that the time in microseconds is later
-/// than all that an earlier store has come to, whose revisions began like this, too.
+/// The first revision after a restore: the Unix time in microseconds. No store sustains a million writes per second, so this
+/// exceeds every revision of the previous store, even one that was restored the same way.
 fn first_revision() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_micros()).unwrap_or_default()
 }
 
-/// Tells the cluster this member's name, client URLs and version, if it does not know them. Ready is who has also caught up with
-/// what was committed meanwhile.
+/// Publishes this member's name, client URLs and version if they are missing or outdated, then marks the member ready once it has
+/// caught up.
 async fn introduce(core: Arc<Core>) {
-    // Clients wait until this member is ready: none of them goes on with a revision from before the restore.
+    // Clients wait for readiness, so none of them continues from a revision from before the restore.
     while core.state.is_restored() {
         let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision { revision: first_revision() });
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {
@@ -242,7 +242,7 @@ async fn introduce(core: Arc<Core>) {
             tracing::debug!(%error, "cannot set the cluster version yet");
         }
     }
-    // Whoever was introduced long ago comes back with what it knew then.
+    // A restarted member whose attributes are already published may still have stale state.
     while let Err(error) = read_index::wait(&core).await {
         tracing::debug!(%error, "this member has not caught up yet");
         if core.stop.is_cancelled() {
@@ -250,7 +250,7 @@ async fn introduce(core: Arc<Core>) {
         }
     }
     if core.is_alone() {
-        // Nobody has to be waited for: its first client finds the version that stays.
+        // There are no peers to wait for: upgrade before readiness, so that the first client sees the final version.
         upgrade::raise(&core).await;
     }
     core.ready.send_replace(true);

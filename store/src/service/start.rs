@@ -41,10 +41,10 @@ use crate::tls::{self, Connection, Connector, Dial, TlsError};
 #[doc(hidden)]
 pub use self::Environment as Surroundings;
 
-/// What to do about data that cannot be trusted.
+/// Remedy included in errors about corrupt data.
 const REPLACE: &str = "remove the member and its data and let it join again; if the others have no quorum, restore a snapshot";
 
-/// Why a member does not start.
+/// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The options contradict each other.
@@ -56,61 +56,61 @@ pub enum StartError {
     /// An address cannot be listened on.
     #[error("cannot listen for {whom} on {address}")]
     Listen {
-        /// Who would come in there.
+        /// The listener's purpose: "clients" or "peers".
         whom: &'static str,
-        /// The address.
+        /// The listen address.
         address: Address,
-        /// The reason.
+        /// The underlying error.
         source: BindError,
     },
     /// A file is unusable.
     #[error("{what}")]
     Io {
-        /// What was tried.
+        /// Description of the failed operation.
         what: String,
-        /// The reason.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The log is unusable.
     #[error("cannot open the log")]
     Log(#[from] OpenError),
-    /// The member has had a log, and its directory is without one.
+    /// The member had a log, but it is missing from the log directory.
     #[error(
         "this member's log is not in {0}: mount its disk or name it with --wal-dir. If it is lost, remove the member and its data and \
          let it join again; start the last member of a cluster with --force-new-cluster"
     )]
     LogLost(std::path::PathBuf),
-    /// A member that is new or restored would take the vote and the entries of an earlier one for its own.
+    /// A new or restored member found a previous member's log, and would adopt its vote and entries.
     #[error("the log in {0} belongs to an earlier member: empty that directory, or choose another with --wal-dir")]
     LogOfAnother(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
     State(#[source] StateError),
-    /// The state is no longer what was written.
+    /// The state is corrupt.
     #[error("the state is damaged; {REPLACE}")]
     Damaged(#[source] StateError),
-    /// The state is that of a cluster which has gone on to a newer version.
+    /// The cluster has upgraded to a log version that this member does not support.
     #[error(transparent)]
     TooOld(TooOld),
-    /// The running members do not take this one, and say why.
+    /// The running members rejected the join, with this reason.
     #[error("cannot join the cluster: {0}")]
     Refused(String),
-    /// The member no longer knows who it is.
+    /// The member's stored identity is missing or unreadable.
     #[error("this member's identity is missing, damaged or from a newer version; {REPLACE}")]
     Identity,
-    /// The first comparison with the others failed.
+    /// The initial corruption check failed.
     #[error("found data inconsistency with peers; {REPLACE}")]
     Inconsistent,
-    /// What an etcd left cannot be gone on with.
+    /// Migration of an existing etcd data directory failed.
     #[error("cannot migrate the existing etcd data")]
     TakeOver(#[source] Box<crate::backup::BackupError>),
-    /// The others know this member, and its data is gone.
+    /// The member was already bootstrapped, but its data is missing.
     #[error(
         "member {0:x} has already been bootstrapped, but its data is missing: remove it from the cluster (etcdctl member remove \
          {0:x}), add it again (etcdctl member add) and start it with --initial-cluster-state=existing"
     )]
     Bootstrapped(u64),
-    /// Consensus does not start.
+    /// Consensus failed to start.
     #[error("cannot start consensus: {0}")]
     Raft(String),
 }
@@ -130,10 +130,10 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> StartError {
     move |source| StartError::Io { what, source }
 }
 
-/// The store as a service.
+/// Entry point for starting a store member.
 pub struct Service;
 
-/// What is left over for the tasks once the shared part is made.
+/// Resources that are created with `Core` but owned by the background tasks.
 pub(super) struct Queues {
     pub(super) proposals: mpsc::Receiver<u64>,
     pub(super) confirmations: mpsc::Receiver<Confirmation>,
@@ -169,8 +169,8 @@ impl Service {
         Ok(handle)
     }
 
-    /// Starts a member on the caller's runtime, with the caller's disk and network. It listens
-    /// nowhere: whoever has the handle is its client.
+    /// Starts a member on the caller's runtime, with the caller's disk and network. It opens no listeners; clients use the
+    /// returned handle.
     pub async fn start_within(options: Options, surroundings: Environment) -> Result<Handle, StartError> {
         let Environment { log, dial, peers } = surroundings;
         let world = World {
@@ -185,15 +185,15 @@ impl Service {
 
 /// Replacements for a member's disk and network.
 pub struct Environment {
-    /// The log's disk. The state machine's files are in the data directory all the same.
+    /// The log's storage device. The state machine still uses the data directory.
     pub log: Arc<dyn Device>,
-    /// The way to peers.
+    /// Opens connections to peers.
     pub dial: Arc<dyn Dial>,
-    /// Peers that come in.
+    /// Incoming peer connections.
     pub peers: mpsc::Receiver<std::io::Result<Connection>>,
 }
 
-/// What a member is made of beside its options.
+/// A member's disk and network dependencies.
 struct World {
     log: Option<Arc<dyn Device>>,
     connector: Connector,
@@ -226,7 +226,7 @@ async fn member(options: Options, world: World, runtime: Consensus) -> Result<Ha
     let opening = open(options, begin, parts, runtime.handle());
     let opened = crate::blocking::run(opening).await;
     let (core, queues) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
-    // Everything of consensus is made on its own runtime, so that it never runs on another.
+    // Create all consensus components on the consensus runtime, so that their tasks never run on another.
     let consensus = runtime.handle().spawn(consensus(core.clone(), members, queues, peers, budget));
     let joined = consensus.await.map_err(|error| StartError::Raft(error.to_string()))?;
     if let Err(error) = joined {
@@ -242,7 +242,7 @@ async fn member(options: Options, world: World, runtime: Consensus) -> Result<Ha
     Ok(handle)
 }
 
-/// Everything that listens.
+/// The bound peer and client sockets.
 struct Listeners {
     peers: Vec<(Bound, bool)>,
     clients: Vec<crate::etcd::Listener>,
@@ -275,7 +275,7 @@ impl Listeners {
     }
 }
 
-/// What is spoken at an address.
+/// The services and transports (TLS, plaintext) of one listen address.
 #[derive(Debug, PartialEq, Eq)]
 struct Spoken {
     address: Address,
@@ -284,7 +284,7 @@ struct Spoken {
     clear: bool,
 }
 
-/// `http` and `https` at one port are one listener, as with etcd.
+/// Merges `http` and `https` URLs on the same port into one listener, as etcd does.
 fn together(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<Spoken> {
     let mut all: Vec<Spoken> = Vec::new();
     for (EndpointUrl { address, tls }, serves) in places {
@@ -303,14 +303,15 @@ async fn bind(whom: &'static str, address: &Address) -> Result<Bound, StartError
 
 type Opened = Result<(Arc<Core>, Queues), StartError>;
 
-/// What lies on the disk.
+/// The opened log and state, with their metrics.
 struct Files {
     log: LogStore,
     state: Arc<State>,
     metrics: Arc<Metrics>,
 }
 
-/// Opens the log and the state. A member of a new cluster may not begin yet: nothing is written that says so. Blocks on the disk.
+/// Opens the log and the state. Does not record the member as bootstrapped, because the bootstrap may still be rejected. Blocks
+/// on disk I/O.
 fn files(
     options: &Options,
     begin: &Begin,
@@ -320,7 +321,7 @@ fn files(
 ) -> impl FnOnce() -> Result<Files, StartError> + Send + 'static {
     let (options, identity) = (options.clone(), Identity { cluster_id: begin.cluster_id, member_id: begin.member_id });
     move || {
-        // The log's writer belongs to consensus, whatever runtime the caller has.
+        // Run the log writer on the consensus runtime, regardless of the caller's runtime.
         let _entered = runtime.enter();
         let metrics = Arc::new(Metrics::default());
         let tokens = Tokens::new(&options.auth_token, options.auth_token_ttl);
@@ -336,7 +337,7 @@ fn files(
     }
 }
 
-/// Opens the log's files, if they are those that this member has written. Blocks.
+/// Opens the log, checking that it belongs to this member. Blocks.
 fn open_log(options: &Options, metrics: &Arc<Metrics>) -> Result<LogStore, StartError> {
     let log_dir = options.log_dir.clone().unwrap_or_else(|| options.data_dir.join("log"));
     let has_had_one = identity::has_had_log(&options.data_dir);
@@ -345,21 +346,21 @@ fn open_log(options: &Options, metrics: &Arc<Metrics>) -> Result<LogStore, Start
     }
     create(&log_dir)?;
     let log = once_free(|| LogStore::open(&log_dir, metrics.clone()))?;
-    // One within the member's folder comes and goes with the rest.
+    // Only a separate log directory can outlive the member's data directory.
     if !has_had_one && options.log_dir.is_some() && log.has_vote() {
         return Err(StartError::LogOfAnother(log_dir));
     }
     Ok(log)
 }
 
-/// What the shared part is put together from.
+/// Inputs for building `Core`.
 struct Parts {
     files: Files,
     connector: Connector,
     client_address: Address,
 }
 
-/// Writes down who the member is, and puts the shared part together. Blocks on the disk.
+/// Persists the member's identity and builds `Core`. Blocks on disk I/O.
 fn open(
     options: Options,
     begin: Begin,
@@ -418,9 +419,9 @@ fn open(
     }
 }
 
-/// The copy of the log that etcd's tools read. Nobody else misses it: a member goes on where it cannot be opened. Blocks.
+/// Opens the WAL mirror. Only etcd's tools read it, so a failure does not prevent startup. Blocks.
 fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStore, state: &State) -> Option<WalMirror> {
-    // A log that lies elsewhere is looked for there.
+    // With a separate log directory, the tools would search there instead of the data directory.
     let segments_max = options.transcript.filter(|_| options.log_dir.is_none())?;
     let open = || {
         let Some(mut transcript) = WalMirror::open(&options.data_dir, identity, is_new, segments_max)? else { return Ok(None) };
@@ -438,10 +439,10 @@ fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStor
     })
 }
 
-/// A member that just stopped may hold its files for a moment longer: readers finish what they began.
+/// Timeout for acquiring file locks: a member that just stopped holds them until its in-flight reads finish.
 const FILES_FREE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Opens what an earlier member may not have let go of yet. Blocks.
+/// Retries `open` while a previous member still holds the file lock. Blocks.
 fn once_free<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) -> Result<T, E> {
     let deadline = Instant::now() + FILES_FREE_WITHIN;
     loop {
@@ -452,7 +453,7 @@ fn once_free<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) -> Result
     }
 }
 
-/// RocksDB tells a taken lock from other errors by its text alone.
+/// RocksDB's lock errors can only be recognized by their message.
 fn is_locked(error: &dyn std::error::Error) -> bool {
     let lock = |text: String| {
         ["lock hold by current process", "While lock file", "in use by another process"].iter().any(|part| text.contains(part))
@@ -469,7 +470,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_port_may_speak_with_and_without_tls() {
+    fn tls_and_plaintext_urls_on_one_port_share_a_listener() {
         let place = |port: &str, tls| (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything);
         let spoken =
             |port: &str, tls, clear| Spoken { address: Address::Port(port.to_owned()), serves: Serves::Everything, tls, clear };

@@ -11,16 +11,16 @@ use super::core::Core;
 use super::propose;
 use crate::log_version::{self, LogVersion};
 
-/// How often a member that knows more than its cluster looks at it.
+/// Poll interval while the cluster's log version is older than this member's.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long a member may take to say which version it runs.
+/// Timeout for querying a member's log version.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Goes on until the cluster has this member's version. `attributes` are what it says about itself.
+/// Runs until the cluster reaches this member's log version, publishing `attributes` under each leader.
 pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
     let mut told = None;
     while core.state.versions().cluster < core.options.log_version {
-        // Each leader is told anew: while it ran a build that knows of no versions, it kept none of those that it applied.
+        // Republish under each leader: it discarded any versions that it applied while running a release without log versions.
         if let Some(leader) = core.leader().filter(|leader| told != Some(*leader))
             && propose::submit_under(core, leader, Operation::Attributes(attributes.clone())).await.is_ok()
         {
@@ -31,7 +31,7 @@ pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
     }
 }
 
-/// Raises the cluster's version if this member leads and all members, voters or not, know a later one.
+/// Raises the cluster's log version if this member is the leader and all members, including learners, support a newer one.
 pub async fn raise(core: &Core) {
     let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
     let (Some(leader), Ok(membership)) = (leader, core.membership()) else { return };
@@ -42,7 +42,7 @@ pub async fn raise(core: &Core) {
     if log_version::next(cluster, &known).is_none() {
         return;
     }
-    // A member may have gone back to an earlier build since, and not have said so: the entry would end it.
+    // A member may have been downgraded since it published its version; the new entry would then stop it.
     known.extend(join_all(members.iter().map(|id| running(core, *id))).await);
     let Some(next) = log_version::next(cluster, &known) else { return };
     let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });
@@ -51,7 +51,7 @@ pub async fn raise(core: &Core) {
     }
 }
 
-/// The newest version that a member knows as it runs now, if it says.
+/// Queries the newest log version that a running member supports. Returns `None` if the query fails.
 async fn running(core: &Core, member: u64) -> Option<LogVersion> {
     if member == core.member_id {
         return Some(core.options.log_version);

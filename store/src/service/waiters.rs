@@ -19,7 +19,7 @@ use crate::fault::{self, InjectedBug};
 use crate::raft::types::LeaderId;
 use crate::state::apply::Decided;
 
-/// What a waiter gets.
+/// The result delivered to a proposal's caller.
 pub type Answer = Result<Decided, Error>;
 
 struct Pending {
@@ -28,27 +28,27 @@ struct Pending {
     waiter: oneshot::Sender<Answer>,
     /// The leader it was sent to.
     sent: Option<LeaderId>,
-    /// The only one that it may be sent to, if it is not good under any.
+    /// If set, the only leader under which the proposal is valid.
     only: Option<LeaderId>,
 }
 
 struct Inner {
     next: u64,
     pending: BTreeMap<u64, Pending>,
-    /// The latest leader of whom something was applied.
+    /// The latest leader with an applied entry.
     passed: Option<LeaderId>,
 }
 
 impl Inner {
     fn give_up(&mut self, number: u64, why: Error) {
         if let Some(pending) = self.pending.remove(&number) {
-            // The waiter may have gone.
+            // The caller may have been cancelled.
             drop(pending.waiter.send(Err(why)));
         }
     }
 }
 
-/// The register of one member.
+/// Registry of one member's pending proposals.
 pub struct Waiters {
     member_id: u64,
     inner: Mutex<Inner>,
@@ -56,7 +56,7 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// A register; numbers of proposals to be sent come out of the receiver.
+    /// Creates the registry and the queue of sequence numbers of proposals to send.
     #[must_use]
     pub fn new(member_id: u64) -> (Self, mpsc::Receiver<u64>) {
         let (queue, receiver) = mpsc::channel(crate::limits::PROPOSALS_WAITING_MAX);
@@ -66,7 +66,7 @@ impl Waiters {
         (Self { member_id, inner, queue }, receiver)
     }
 
-    /// Registers a proposal and queues it: for whoever leads, or for one leader only.
+    /// Registers and queues a proposal. If `only` is set, it is sent to no other leader.
     pub fn submit(
         &self,
         caller: &Caller,
@@ -89,13 +89,13 @@ impl Waiters {
         Ok((number, receiver))
     }
 
-    /// Gives a proposal up; tells whether it was ever sent.
+    /// Abandons a proposal. Returns whether it was marked as sent.
     pub fn forget(&self, number: u64) -> bool {
         self.inner.lock().pending.remove(&number).is_some_and(|pending| pending.sent.is_some())
     }
 
-    /// Marks proposals as sent to a leader and returns them, without those that nobody waits for.
-    /// `None` where that leader's time is known to be over.
+    /// Marks proposals as sent to `leader` and returns them, skipping abandoned ones. Returns `None` if an entry of a later
+    /// leader has been applied.
     pub fn take(&self, numbers: &[u64], leader: LeaderId) -> Option<Vec<(u64, Caller, Operation)>> {
         let mut inner = self.inner.lock();
         if inner.passed.is_some_and(|passed| passed > leader) {
@@ -114,25 +114,25 @@ impl Waiters {
         Some(taken)
     }
 
-    /// An operation that waits, for its size.
+    /// Calls `read` on a pending operation, e.g. to get its size.
     pub fn peek<T>(&self, number: u64, read: impl FnOnce(&Operation) -> T) -> Option<T> {
         self.inner.lock().pending.get(&number).map(|pending| read(&pending.operation))
     }
 
-    /// Results from apply.
+    /// Delivers the results of applied proposals to their callers.
     pub fn decided(&self, results: Vec<Decided>) {
         let mut inner = self.inner.lock();
         for decided in results {
             if decided.proposer == self.member_id
                 && let Some(pending) = inner.pending.remove(&decided.number)
             {
-                // The waiter may have gone.
+                // The caller may have been cancelled.
                 drop(pending.waiter.send(Ok(decided)));
             }
         }
     }
 
-    /// An entry of this leader was applied: whatever was sent to an earlier one is sent again.
+    /// Records that an entry of `leader` was applied, and requeues the proposals sent to earlier leaders.
     pub fn passed(&self, leader: LeaderId) {
         let mut inner = self.inner.lock();
         if inner.passed.is_some_and(|passed| passed >= leader) {
@@ -150,13 +150,13 @@ impl Waiters {
         }
     }
 
-    /// Whether an entry of this leader was applied, and with it all of earlier ones.
+    /// Whether an entry of `leader` has been applied, and therefore all entries of earlier leaders.
     pub fn has_passed(&self, leader: LeaderId) -> bool {
         self.inner.lock().passed == Some(leader)
     }
 
-    /// A leader refused these, or they were not sent to any: this time they are certainly not in the
-    /// log. A refusal that comes late, when they were sent to another leader already, says nothing.
+    /// Requeues proposals that are certainly not in the log, because leader `by` rejected them or they were never sent (`None`).
+    /// A late rejection is ignored if they have since been sent to another leader.
     pub fn refused(&self, numbers: &[u64], by: Option<LeaderId>) {
         let mut inner = self.inner.lock();
         for number in numbers {
@@ -175,13 +175,13 @@ impl Waiters {
         }
     }
 
-    /// Proposals that were sent and are not decided here yet.
+    /// Returns the proposals that were sent but have not been applied locally.
     pub fn undecided(&self) -> Vec<u64> {
         let inner = self.inner.lock();
         inner.pending.iter().filter(|(_, pending)| pending.sent.is_some()).map(|(number, _)| *number).collect()
     }
 
-    /// A snapshot replaced the state, and may have decided these: what became of them is unknown.
+    /// Fails proposals whose outcome is unknown because an installed snapshot may contain them.
     pub fn lost(&self, undecided: &[u64]) {
         let mut inner = self.inner.lock();
         for number in undecided {
@@ -189,12 +189,12 @@ impl Waiters {
         }
     }
 
-    /// How many wait.
+    /// Number of pending proposals.
     pub fn len(&self) -> usize {
         self.inner.lock().pending.len()
     }
 
-    /// Whether nobody waits.
+    /// Whether there are no pending proposals.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_leader_frees_what_the_earlier_one_took() {
+    fn new_leader_entry_requeues_proposals_sent_to_previous_leader() {
         let (waiters, mut queue) = Waiters::new(1);
         let (number, _receiver) = waiters.submit(&Caller::Trusted, operation(), None).unwrap();
         assert_eq!(queue.try_recv().unwrap(), number);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_leader_wants_is_not_sent_to_the_next() {
+    fn leader_bound_proposal_is_not_sent_to_next_leader() {
         let (waiters, mut queue) = Waiters::new(1);
         let (number, mut answer) = waiters.submit(&Caller::Trusted, operation(), Some(leader(1))).unwrap();
         assert_eq!(queue.try_recv().unwrap(), number);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_refusal_sends_nothing_twice() {
+    fn late_rejection_does_not_duplicate_a_proposal() {
         let (waiters, mut queue) = Waiters::new(1);
         let (number, _receiver) = waiters.submit(&Caller::Trusted, operation(), None).unwrap();
         assert_eq!(queue.try_recv().unwrap(), number);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_leaves_what_was_sent_before_it_unknown() {
+    fn snapshot_fails_only_proposals_sent_before_it() {
         let (waiters, _queue) = Waiters::new(1);
         let (number, mut sent) = waiters.submit(&Caller::Trusted, operation(), None).unwrap();
         let (later, mut unsent) = waiters.submit(&Caller::Trusted, operation(), None).unwrap();

@@ -25,10 +25,10 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
 
-/// Revisions that a restored store leaves out where its clock lies before what the snapshot has.
+/// Number of revisions that a restored store skips if the clock-derived revision does not exceed the snapshot's.
 const BUMP: i64 = 1_000_000_000;
 
-/// What a proposal led to.
+/// The result of a successful proposal.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// A key was written.
@@ -37,60 +37,60 @@ pub enum Outcome {
     DeleteRange(pb::DeleteRangeResponse),
     /// A transaction ran.
     Txn(pb::TxnResponse),
-    /// A lease was granted, with these seconds.
+    /// A lease was granted, with this TTL in seconds.
     LeaseGrant(i64),
     /// Alarms that were raised or cleared.
     Alarms(Vec<pb::AlarmMember>),
-    /// Nothing more to say.
+    /// The operation has no response payload.
     Done,
 }
 
-/// The result of one proposal, for whoever waits for it.
+/// The result of one proposal, addressed to its proposer.
 #[derive(Debug)]
 pub struct Decided {
-    /// The member that waits.
+    /// ID of the proposing member.
     pub proposer: u64,
-    /// The number it waits for.
+    /// The proposer's sequence number for the proposal.
     pub number: u64,
-    /// The term in which it was decided.
+    /// The term of the proposal's log entry.
     pub term: u64,
-    /// The revision after it.
+    /// The store revision after the proposal was applied.
     pub revision: i64,
-    /// What came of it.
+    /// The outcome, or the reason for rejection.
     pub result: Result<Outcome, Error>,
 }
 
 /// The events of one revision, in order.
 #[derive(Debug)]
 pub struct Change {
-    /// The revision.
+    /// The revision shared by all the events.
     pub revision: i64,
     /// Its events, each with its previous value.
     pub events: Vec<Event>,
-    /// Whether no previous value was left out: so much was removed otherwise that the change is not kept in memory.
+    /// Whether all previous values are included. False for a deletion too large to keep in memory.
     pub is_whole: bool,
 }
 
-/// All that a run of entries led to.
+/// The effects of applying a sequence of entries.
 #[derive(Debug, Default)]
 pub struct Applied {
     /// Results, in order.
     pub decided: Vec<Decided>,
     /// Events, in order.
     pub changes: Vec<Change>,
-    /// The log was compacted logically.
+    /// Whether the key history was logically compacted.
     pub compacted: bool,
-    /// Something about the cluster as a whole is no longer as it was: members, users, alarms, how much history there is.
+    /// Whether cluster metadata changed: members, users, alarms or the compacted revision.
     pub described: bool,
-    /// Tokens that count from now on: user and token.
+    /// Newly issued auth tokens, as (user, token).
     pub tokens: Vec<(String, String)>,
-    /// Users whose tokens no longer count; `None` is all of them.
+    /// Users whose tokens were invalidated; `None` means all users.
     pub tokens_over: Vec<Option<String>>,
 }
 
-/// Applies entries to a database and to what is kept in memory of it. `recent` has the changes before them.
+/// Applies entries to a database and its in-memory state. `recent` holds the preceding changes.
 pub fn apply(database: &Database, memory: &mut Memory, recent: &Recent, entries: Vec<Entry>) -> Result<Applied, StateError> {
-    // Every key stands there twice; what else there is of a record is short beside a value.
+    // Every key is stored twice; other record overhead is small compared with the value.
     let bytes = entries.iter().map(payload_bytes).sum::<usize>();
     let mut writer = Writer::new(database, memory, recent, WriteBatch::with_capacity_bytes(bytes + bytes / 2))?;
     for entry in entries {
@@ -99,14 +99,14 @@ pub fn apply(database: &Database, memory: &mut Memory, recent: &Recent, entries:
     if writer.overlay.len() > IN_PLACE_KEYS_MAX { crate::blocking::here(|| writer.finish()) } else { writer.finish() }
 }
 
-/// Writes a membership by itself.
+/// Writes a membership directly, without a log entry.
 pub fn write_membership(database: &Database, membership: &StoredMembership) -> Result<(), StateError> {
     let mut batch = WriteBatch::default();
     batch.put_cf(&database.family(META)?, MEMBERSHIP, wire::stored_membership(membership).encode_to_vec());
     database.write(batch)
 }
 
-/// A batch in the making.
+/// Accumulates the effects of entries in a write batch.
 pub(super) struct Writer<'a> {
     pub(super) database: &'a Database,
     pub(super) memory: &'a mut Memory,
@@ -115,14 +115,14 @@ pub(super) struct Writer<'a> {
     newest: Newest<'a>,
     families: Families<'a>,
     batch: WriteBatch,
-    /// The record that is written, for the next one to take its room.
+    /// Reusable buffer for encoding records.
     record: Vec<u8>,
-    /// Where the running entry stands in the log.
+    /// Log index of the entry being applied.
     index: u64,
-    /// What there is more of keys.
+    /// Net change in key count and stored bytes.
     growth: Size,
     events: Vec<Event>,
-    /// Bytes of the removed values that the events of the running proposal have.
+    /// Total size of the deleted values in the current proposal's events.
     pub(super) removed_bytes: usize,
     pub(super) applied: Applied,
 }
@@ -161,7 +161,7 @@ impl<'a> Writer<'a> {
 
     fn entry(&mut self, entry: Entry) -> Result<(), StateError> {
         let log_id = entry.log_id;
-        // After a snapshot that is newer than it says, entries may come that are in it already.
+        // A snapshot can be newer than its metadata, so it may already contain this entry.
         if self.memory.applied.is_some_and(|applied| applied.index >= log_id.index) {
             return Ok(());
         }
@@ -194,8 +194,7 @@ impl<'a> Writer<'a> {
             Some(name) => Caller::User { name: name.as_str().into(), revision: proposal.auth_revision },
         };
         let result = match proposal.operation {
-            // A member that is newer than this one knows more operations; skipping one would let
-            // the states part, so this member must not go on.
+            // An unknown operation from a newer member. Skipping it would make the states diverge, so this member must stop.
             None | Some(Operation::Auth(wire_pb::AuthChange { change: None })) => {
                 return Err(TooOld::Operation(self.index).into());
             }
@@ -253,7 +252,7 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Writes something about the cluster as a whole.
+    /// Writes cluster metadata.
     pub(super) fn put_meta(&mut self, key: &[u8], value: Vec<u8>) {
         self.batch.put_cf(&self.families.meta, key, value);
         self.applied.described = true;
@@ -285,7 +284,7 @@ impl<'a> Writer<'a> {
         Ok(found)
     }
 
-    /// Keys of an interval as the running proposal sees them. What is more than one key may take its time.
+    /// Scans a key range as the current proposal sees it. Multi-key scans may block.
     pub(super) fn scan(&mut self, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
         if range.end == RangeEnd::Single && wanted.revision == self.current_revision() {
             return Ok(Found::of_one(self.latest(&range.start)?, wanted.limit));
@@ -293,8 +292,8 @@ impl<'a> Writer<'a> {
         crate::blocking::here(|| view::scan(self.database, &self.overlay, range, wanted))
     }
 
-    /// Writes a version of a key; `version` 0 removes it. A transaction may remove a key and put it, or put and remove it: what comes of
-    /// it is one change, in the place of the first.
+    /// Writes a version of a key; `version` 0 is a tombstone. If a transaction both deletes and puts a key, in either order, the
+    /// writes merge into one event at the position of the first.
     pub(super) fn write(&mut self, kv: KeyValue, previous: Option<KeyValue>) {
         self.memory.lookups.forget(&kv.key);
         // Nearly every key has one version in a batch.
@@ -323,7 +322,7 @@ impl<'a> Writer<'a> {
             *first = Event { prev_kv: first.prev_kv.take(), ..event };
             return;
         }
-        // Nearly every revision has one event, which stays for watches.
+        // Avoid spare capacity: nearly every revision has one event, and the vector is retained for watches.
         self.events.reserve_exact(usize::from(self.events.is_empty()));
         self.events.push(event);
     }
@@ -343,7 +342,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Remembers a new lease.
+    /// Stores a new lease.
     pub(super) fn insert_lease(&mut self, id: i64, ttl: i64) {
         let lease = Lease { ttl, granted: self.index, ..Lease::default() };
         self.batch.put_cf(&self.families.leases, keys::lease(id), lease.record());
@@ -361,7 +360,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Forgets a lease, whose keys are returned.
+    /// Removes a lease and returns it with its attached keys.
     pub(super) fn remove_lease(&mut self, id: i64) -> Option<Lease> {
         let lease = self.memory.leases.remove(&id)?;
         self.batch.delete_cf(&self.families.leases, keys::lease(id));
@@ -384,8 +383,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Decides where the revisions of a restored store go on: at the one that was asked for, or well behind the snapshot's last one,
-    /// should the clock be wrong that it came from. History before that is over, and who saw more of it reads anew.
+    /// Sets a restored store's revision to `revision`, or far beyond the snapshot's if the clock that `revision` came from is
+    /// behind. Earlier history is marked compacted, so that clients with revisions from before the restore must relist.
     fn first_revision(&mut self, revision: i64) {
         if !std::mem::take(&mut self.memory.is_restored) {
             return;

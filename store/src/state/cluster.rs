@@ -53,29 +53,29 @@ impl Writer<'_> {
                 auth.user(caller)?;
                 self.may_attach(auth, caller, request.id)
             }
-            // A client that is not known gets no further than this.
+            // Only requires an authenticated client.
             Operation::LeaseGrant(_) => auth.user(caller).map(drop),
             Operation::Alarm(_) | Operation::Compact(_) | Operation::ClusterVersion(_) | Operation::RaiseLogVersion(_) => {
                 auth.admin(caller)
             }
-            // Checked where they are made, or made by members themselves.
+            // Authorized when executed, or proposed only by members themselves.
             Operation::Auth(_) | Operation::Attributes(_) | Operation::LeaseCheckpoint(_) | Operation::FirstRevision(_) => Ok(()),
         }
     }
 
-    /// Whoever decides about a lease decides about all keys that go with it.
+    /// Using or revoking a lease requires write permission on all keys attached to it.
     fn may_attach(&self, auth: &Auth, caller: &Caller, lease: i64) -> Result<(), Error> {
         let keys = self.memory.leases.get(&lease).filter(|_| auth.admin(caller).is_err()).map(|lease| &lease.keys);
         keys.into_iter().flatten().try_for_each(|key| auth.write(caller, key))
     }
 
-    /// What a member says about itself.
+    /// Stores a member's published attributes.
     pub(super) fn attributes(&mut self, attributes: wire_pb::Attributes) {
         self.put_meta(&member_key(ATTRIBUTES, attributes.member_id), attributes.encode_to_vec());
         self.memory.attributes.insert(attributes.member_id, attributes);
     }
 
-    /// Remembers whom a new membership leaves out: they never come back.
+    /// Records the members that `next` removes, whose IDs can never rejoin, and clears their alarms.
     pub(super) fn note_removed(&mut self, next: &Membership) {
         let before: Vec<u64> = self.memory.membership.membership().nodes().map(|(id, _)| *id).collect();
         let raised = self.memory.alarms.len();
@@ -91,18 +91,18 @@ impl Writer<'_> {
         }
     }
 
-    /// What is applied depends on them: a member that starts again has to know what the others know.
+    /// Persists the alarms. They affect how entries are applied, so a restarted member must have the same set as the others.
     fn put_alarms(&mut self) {
         let alarms = alarms(&self.memory.alarms);
         self.put_meta(ALARMS, pb::AlarmResponse { header: None, alarms }.encode_to_vec());
     }
 
-    /// Raises or clears alarms; returns those that it concerned.
+    /// Raises or clears an alarm and returns the affected alarms.
     pub(super) fn alarm(&mut self, request: pb::AlarmRequest) -> Vec<pb::AlarmMember> {
         let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let concerned = match request.action() {
             AlarmAction::Get => return vec![],
-            // Said before it went, and heard after.
+            // Proposed before the member's removal, but applied after it.
             AlarmAction::Activate if self.memory.removed.contains(&alarm.member_id) => return vec![],
             AlarmAction::Activate => {
                 self.memory.alarms.insert((alarm.alarm, alarm.member_id));
@@ -115,7 +115,7 @@ impl Writer<'_> {
         concerned
     }
 
-    /// Which API all members serve.
+    /// Stores the API version that all members serve.
     pub(super) fn cluster_version(&mut self, version: wire_pb::ClusterVersion) {
         self.put_meta(CLUSTER_VERSION, version.encode_to_vec());
         self.memory.cluster_version = version;
@@ -140,14 +140,14 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Ends the tokens of a user, or of all. Those that were made earlier in the same run of entries are not remembered yet.
+    /// Invalidates the tokens of one user, or of all, including those issued earlier in this batch and not yet registered.
     fn end_tokens(&mut self, user: Option<&str>) {
         self.applied.tokens.retain(|(name, _)| user.is_some_and(|user| name != user));
         self.applied.tokens_over.push(user.map(str::to_owned));
     }
 }
 
-/// Alarms as they go over the wire.
+/// Converts alarms to their protobuf form.
 #[must_use]
 pub fn alarms(raised: &std::collections::BTreeSet<(i32, u64)>) -> Vec<pb::AlarmMember> {
     raised.iter().map(|(alarm, member_id)| pb::AlarmMember { member_id: *member_id, alarm: *alarm }).collect()
@@ -185,7 +185,7 @@ mod tests {
     use crate::state::tests::Real;
 
     #[test]
-    fn a_token_ends_with_its_password_also_where_both_are_applied_together() {
+    fn password_change_invalidates_token_issued_in_same_batch() {
         let token = |user: &str, token: &str| Change::Token(wire_pb::AuthToken { user: user.into(), token: token.into() });
         let changes = [
             Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() }),

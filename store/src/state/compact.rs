@@ -15,20 +15,21 @@ use super::keys;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
 
-/// Deletions that are written together, where nobody says otherwise.
+/// Default number of deletions per write batch.
 pub const STEP: usize = 500;
 
-/// Of a key that has lost so many versions is remembered that none is left: each look at it passes all that were there.
+/// A key that loses this many versions is remembered as done for the whole run: each rescan would skip over all its deleted
+/// versions.
 const OFTEN: usize = 100;
 
-/// How fast it goes.
+/// Throttling of physical compaction.
 #[derive(Clone, Debug)]
 pub struct Pace {
-    /// Deletions that are written together.
+    /// Number of deletions per write batch.
     pub step: usize,
     /// Time between two steps.
     pub pause: Duration,
-    /// Ends it early; the next time goes on.
+    /// Stops the compaction early; the next run resumes it.
     pub stop: CancellationToken,
 }
 
@@ -39,7 +40,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Rests between steps; returns whether to go on. Blocks.
+    /// Sleeps between steps and returns whether to continue. Blocks.
     pub fn rest(&self) -> bool {
         if !self.pause.is_zero() {
             let resting = tokio::time::timeout(self.pause, self.stop.cancelled());
@@ -49,8 +50,9 @@ impl Pace {
     }
 }
 
-/// Cleans up to a compacted revision, in steps of so many deletions; `rest` is called between them with how many versions the
-/// last one has removed, and may end it. Returns the same of the final step, if there was anything to do that is now done.
+/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. After each batch, `rest` receives the number of
+/// versions deleted and returns whether to continue. Returns that number for the final batch, or `None` if there was nothing to
+/// do or `rest` stopped the run.
 pub fn clean(
     database: &Database,
     compacted: i64,
@@ -69,7 +71,7 @@ pub fn clean(
     rows.seek(keys::revision(cleaned, 0));
     let mut batch = WriteBatch::default();
     let mut removed = Removed::default();
-    // What the batch takes of these keys is there until it is written, but must not be counted again.
+    // Keys handled in the current batch. Their versions stay visible until it is written, and must not be counted twice.
     let mut taken: HashSet<Box<[u8]>> = HashSet::new();
     let mut often: HashSet<Box<[u8]>> = HashSet::new();
     while let Some((stored, key)) = rows.item() {
@@ -104,14 +106,14 @@ pub fn clean(
     Ok(Some(removed.versions))
 }
 
-/// What a batch removes of keys.
+/// Totals of the key versions that a batch deletes.
 #[derive(Default)]
 struct Removed {
     versions: usize,
     bytes: i64,
 }
 
-/// Old versions go; their keys were gone already, or stay.
+/// The size change from deleting old versions, which never affects the live key count.
 fn less(bytes: i64) -> Size {
     Size { bytes: -bytes, keys: 0 }
 }

@@ -7,7 +7,7 @@ use crate::limits::SPAN_KEYS;
 use crate::mvcc::counts::{Tally, Walk};
 use crate::mvcc::range::KeyRange;
 
-/// How many keys an interval of several has at a revision.
+/// Counts the live keys of a multi-key range at a revision.
 pub fn count(database: &Database, range: &KeyRange, revision: i64) -> Result<usize, StateError> {
     let Tally { known: mut count, unknown } = database.counts.lock().tally(range, revision);
     for part in unknown {
@@ -17,7 +17,7 @@ pub fn count(database: &Database, range: &KeyRange, revision: i64) -> Result<usi
             Ok(())
         })?;
         count += walk.count();
-        // A compaction may have overtaken the walk.
+        // Do not cache the result if the revision was compacted during the scan.
         if revision >= database.number(COMPACTED)? {
             database.counts.lock().learn(&walk, revision);
         }
@@ -25,7 +25,7 @@ pub fn count(database: &Database, range: &KeyRange, revision: i64) -> Result<usi
     Ok(count)
 }
 
-/// Notes the keys that came and went, before anybody reads at their revisions.
+/// Records key creations and deletions. Must run before their revisions become readable.
 pub fn note(database: &Database, changes: &[Change]) {
     let keys = usize::try_from(database.keys()).unwrap_or(0);
     let mut counts = database.counts.lock();
@@ -80,7 +80,7 @@ mod tests {
         pb::RangeRequest { key: key(from), range_end: "key0".into(), limit: 10, revision, ..Default::default() }
     }
 
-    /// With many keys at revision 2.
+    /// Returns a state with `MANY` keys at revision 2.
     fn filled() -> Real {
         let mut real = Real::new();
         real.apply(&[transaction((0..MANY).map(put))]);
@@ -91,7 +91,7 @@ mod tests {
         real.state.as_ref().unwrap()
     }
 
-    /// What a page says is left, in the process and on the wire.
+    /// Returns a page's `count`, checking that the in-process and encoded responses agree.
     fn left(real: &Real, from: usize, revision: i64) -> usize {
         let answer = state(real).range(&page(from, revision)).unwrap();
         let encoded = state(real).range_encoded(&page(from, revision), 0).unwrap().concat();
@@ -101,11 +101,11 @@ mod tests {
     }
 
     #[test]
-    fn pages_say_how_many_keys_are_left_at_their_revision_without_walking_them() {
+    fn page_count_is_correct_per_revision_without_rescanning() {
         let mut real = filled();
         assert_eq!(left(&real, 0, 0), MANY);
         real.apply(&[transaction([remove(1000..1100)]), transaction([put(1000), put(2000), put(MANY), remove(1000..1001)])]);
-        // Who walks would miss it.
+        // Delete a key directly in RocksDB, so that a rescan would give a different count.
         let database = state(&real).database();
         let mut batch = rocksdb::WriteBatch::default();
         batch.delete_cf(&database.family(KEYS).unwrap(), keys::version(&key(1500), 2));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_before_a_start_is_counted_at_the_revisions_that_had_it() {
+    fn keys_deleted_before_restart_are_counted_at_older_revisions() {
         let mut real = filled();
         real.apply(&[transaction([remove(1000..1100)])]);
         state(&real).flush().unwrap();
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_that_a_compaction_overtakes_leaves_no_wrong_count() {
+    fn scan_of_compacted_revision_does_not_corrupt_cached_counts() {
         let mut real = filled();
         let compact = Operation::Compact(pb::CompactionRequest { revision: 3, physical: false });
         real.apply(&[transaction((1000..1100).map(put)), compact]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_that_counts_before_it_writes_leaves_no_wrong_count() {
+    fn txn_counting_before_a_write_does_not_corrupt_cached_counts() {
         let mut real = filled();
         let elsewhere = Request::RequestPut(pb::PutRequest { key: "elsewhere".into(), ..Default::default() });
         real.apply(&[transaction([elsewhere, Request::RequestRange(page(0, 0)), remove(1000..1100)])]);

@@ -21,24 +21,24 @@ use crate::mvcc::counts::Counts;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::raft::wire;
 
-/// Versions of keys.
+/// Column family of key versions.
 pub const KEYS: &str = "keys";
-/// Keys by revision.
+/// Column family that indexes keys by revision.
 pub const REVISIONS: &str = "revisions";
-/// Leases and the keys attached to them.
+/// Column family of leases and their attached keys.
 pub const LEASES: &str = "leases";
-/// Everything else.
+/// Column family of metadata, under the keys defined below.
 pub const META: &str = "meta";
 
-/// Keys in `meta`.
+/// The last applied log ID.
 pub const APPLIED: &[u8] = b"applied";
 /// The last revision.
 pub const REVISION: &[u8] = b"revision";
 /// The compacted revision.
 pub const COMPACTED: &[u8] = b"compacted";
-/// Up to where this member has cleaned up.
+/// The revision up to which this member has physically compacted.
 pub const CLEANED: &[u8] = b"cleaned";
-/// Not empty: a snapshot was restored, and where its revisions go on is not decided yet.
+/// Non-empty after a snapshot restore, until the first revision has been set.
 pub const RESTORED: &[u8] = b"restored";
 /// The last membership.
 pub const MEMBERSHIP: &[u8] = b"membership";
@@ -46,36 +46,36 @@ pub const MEMBERSHIP: &[u8] = b"membership";
 pub const ALARMS: &[u8] = b"alarms";
 /// Users, roles and permissions.
 pub const AUTH: &[u8] = b"auth";
-/// Which API all members serve.
+/// The API version that all members serve.
 pub const CLUSTER_VERSION: &[u8] = b"cluster-version";
-/// The version of the log; not there while it is the first.
+/// The cluster's log version; absent for the first version.
 pub const LOG_VERSION: &[u8] = b"log-version";
-/// Bytes of all versions of all keys, and how many keys there are. What earlier builds noted as `bytes` was too little.
+/// Total bytes of all key versions, and the live key count. The legacy `bytes` entry undercounts.
 pub const SIZE: &[u8] = b"size";
-/// Prefix of members that are gone for ever.
+/// Key prefix for permanently removed members.
 pub const REMOVED: &[u8] = b"removed/";
-/// Prefix of what members say about themselves.
+/// Key prefix for members' published attributes.
 pub const ATTRIBUTES: &[u8] = b"attributes/";
 
-/// Why the state cannot be used.
+/// An error that makes the state unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// RocksDB refused.
+    /// A RocksDB operation failed.
     #[error("the state machine's database failed")]
     Rocks(#[from] rocksdb::Error),
-    /// Something stored cannot be what was written.
+    /// The named stored item is corrupt.
     #[error("the state machine's {0} is damaged")]
     Damaged(&'static str),
-    /// A file could not be touched.
+    /// A file operation failed.
     #[error("cannot access the state machine's files")]
     Io(#[from] std::io::Error),
-    /// Newer members have written it.
+    /// The data requires a newer version than this member supports.
     #[error(transparent)]
     TooOld(#[from] TooOld),
 }
 
 impl StateError {
-    /// Whether what is stored is no longer what was written: nothing that this member says can be trusted then.
+    /// Whether stored data is corrupt, in which case none of this member's responses can be trusted.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -86,34 +86,34 @@ impl StateError {
     }
 }
 
-/// A lease.
+/// The replicated state of a lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// Granted seconds.
+    /// Granted TTL in seconds.
     pub ttl: i64,
-    /// Seconds that were left when last noted; zero is all of them.
+    /// Remaining TTL in seconds at the last checkpoint; zero means the full TTL.
     pub remaining: i64,
-    /// The entry that granted it; zero where that was not noted, by an earlier build or an etcd.
+    /// Log index of the grant; zero for leases from etcd or from releases that do not record it.
     pub granted: u64,
-    /// Keys that go with it.
+    /// Keys attached to the lease.
     pub keys: BTreeSet<Bytes>,
 }
 
 impl Lease {
-    /// What is stored of it beside its keys.
+    /// Encodes the lease for storage, without its keys.
     #[must_use]
     pub fn record(&self) -> Vec<u8> {
         [self.ttl.to_be_bytes(), self.remaining.to_be_bytes(), self.granted.to_be_bytes()].concat()
     }
 
-    /// Whether what names the entry of a grant means this lease, and not an earlier one with its identifier.
+    /// Whether the grant index `granted` refers to this lease rather than an earlier one with the same ID.
     #[must_use]
     pub fn is_meant(&self, granted: u64) -> bool {
-        // What earlier builds stored says nothing of it, on some members perhaps: all must decide the same.
+        // Zero matches anything: legacy records lack the index, possibly on only some members, and all members must decide alike.
         granted == 0 || self.granted == 0 || granted == self.granted
     }
 
-    /// Takes over what is stored. Earlier builds left out the end.
+    /// Decodes a stored record. Legacy records lack the trailing fields.
     fn read(&mut self, record: &[u8]) -> Option<()> {
         let number = |place: usize| record.get(8 * place..)?.first_chunk::<8>().copied();
         self.ttl = i64::from_be_bytes(number(0)?);
@@ -123,14 +123,14 @@ impl Lease {
     }
 }
 
-/// What is kept in memory of a database.
+/// The part of a database that is cached in memory.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     /// The last revision.
     pub revision: i64,
     /// The revision before which history is gone.
     pub compacted: i64,
-    /// Whether the store was restored, and where its revisions go on is not decided yet.
+    /// Whether the store was restored from a snapshot and its first revision has not been set yet.
     pub is_restored: bool,
     /// The last applied entry.
     pub applied: Option<LogId>,
@@ -138,19 +138,19 @@ pub struct Memory {
     pub membership: StoredMembership,
     /// Leases by identifier.
     pub leases: BTreeMap<i64, Lease>,
-    /// What members say about themselves.
+    /// Published attributes by member ID.
     pub attributes: BTreeMap<u64, wire_pb::Attributes>,
     /// Alarms: kind and member.
     pub alarms: BTreeSet<(i32, u64)>,
     /// Users, roles and permissions.
     pub auth: Arc<Auth>,
-    /// Members that are gone for ever.
+    /// IDs of permanently removed members.
     pub removed: BTreeSet<u64>,
-    /// Which API all members serve.
+    /// The API version that all members serve.
     pub cluster_version: wire_pb::ClusterVersion,
-    /// The version of the log as of the last applied entry, and how far this member can follow it.
+    /// The log version as of the last applied entry, and the newest that this member supports.
     pub versions: Versions,
-    /// What was looked for lately.
+    /// Cache of recent key lookups.
     pub lookups: Lookups,
 }
 
@@ -164,32 +164,32 @@ impl Memory {
 
 /// An open database.
 pub struct Database {
-    /// RocksDB.
+    /// The underlying RocksDB handle.
     pub db: DBWithThreadMode<MultiThreaded>,
     path: PathBuf,
-    /// Set once another one has its place. Dropped after RocksDB, which still writes when it is closed.
+    /// Set when this database is replaced, to delete its directory. Must be dropped after `db`, which writes on close.
     replaced: OnceLock<DirectoryGuard>,
-    /// As it is in `meta`; held while that is written.
+    /// The size stored in `meta`; locked while that is written.
     size: Mutex<Size>,
-    /// The bytes of it, for each put that asks whether there is room.
+    /// Lock-free copy of `size.bytes`, for the quota check on each put.
     bytes: AtomicI64,
-    /// How many keys there are where, as far as somebody has asked.
+    /// Cached key counts of the ranges that have been counted.
     pub(super) counts: Mutex<Counts>,
-    /// Whether history before the compacted revision may be there in part: somebody began to remove it and did not end.
+    /// Whether physical compaction is unfinished, so that history before the compacted revision may be partially present.
     pub torn: AtomicBool,
 }
 
-/// How much there is of keys.
+/// The size of the keyspace, or a change in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
     /// Bytes of all versions of all keys.
     pub bytes: i64,
-    /// Keys that are there at the last revision.
+    /// Number of live keys at the latest revision.
     pub keys: i64,
 }
 
 impl Database {
-    /// Opens or creates it.
+    /// Opens the database, creating it if it does not exist.
     pub fn open(path: &Path, budget: &Budget) -> Result<Self, StateError> {
         let mut options = budget.options();
         // All families are flushed together, so that the applied position never runs ahead of them.
@@ -240,14 +240,14 @@ impl Database {
         message.map_err(|_| StateError::Damaged("cluster metadata"))
     }
 
-    /// A column family.
+    /// Returns a column family's handle. A missing family is reported as corruption.
     pub fn family(&self, name: &'static str) -> Result<Arc<BoundColumnFamily<'_>>, StateError> {
         self.db.cf_handle(name).ok_or(StateError::Damaged(name))
     }
 
-    /// Reads what is kept in memory.
+    /// Loads the in-memory state.
     pub fn load(&self) -> Result<Memory, StateError> {
-        // First: what a newer build has stored may look like damage.
+        // Check the version first: data from a newer release could be mistaken for corruption.
         let stored = self.message::<wire_pb::RaiseLogVersion>(LOG_VERSION)?.unwrap_or_default();
         let versions = Versions::new(LogVersion::of(stored.version), LogVersion::NEWEST)?;
         let applied: Option<wire_pb::LogId> = self.message(APPLIED)?;
@@ -322,7 +322,7 @@ impl Database {
         Ok(removed)
     }
 
-    /// Writes a batch by which there is more, or less, of keys.
+    /// Writes a batch and adjusts the stored keyspace size by `growth`.
     pub fn write_counted(&self, mut batch: rocksdb::WriteBatch, growth: Size) -> Result<(), StateError> {
         if growth == Size::default() {
             return self.write(batch);
@@ -336,19 +336,19 @@ impl Database {
         self.write(batch)
     }
 
-    /// Bytes of all versions of all keys that are still there.
+    /// Total size of all stored key versions.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         u64::try_from(self.bytes.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
-    /// Keys that are there at the last revision.
+    /// Number of live keys at the latest revision.
     #[must_use]
     pub fn keys(&self) -> i64 {
         self.size.lock().keys
     }
 
-    /// Bytes of what is known of the cluster: members, users, alarms.
+    /// Size of the cluster metadata: members, users, alarms.
     #[must_use]
     pub fn description_bytes(&self) -> u64 {
         let Ok(meta) = self.family(META) else { return 0 };
@@ -356,12 +356,12 @@ impl Database {
         items.map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
-    /// Writes a batch without the write-ahead log: what a crash takes is applied again from the log.
+    /// Writes a batch without RocksDB's WAL: writes lost in a crash are replayed from the Raft log.
     pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), StateError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
         let write = || self.db.write_opt(batch, &options);
-        // The disk does not take what waits for it: whoever writes now waits too, and other tasks move away.
+        // During a RocksDB write stall this blocks, so move other tasks off the thread.
         let written = if self.is_stalled() { crate::blocking::here(write) } else { write() };
         Ok(written?)
     }
@@ -371,7 +371,7 @@ impl Database {
         is_set(properties::IS_WRITE_STOPPED) || is_set(properties::ACTUAL_DELAYED_WRITE_RATE)
     }
 
-    /// Writes all families to disk, in one step, and waits for it.
+    /// Flushes all column families atomically and waits for completion.
     pub fn flush(&self) -> Result<(), StateError> {
         let families = [KEYS, REVISIONS, LEASES, META];
         let families = families.into_iter().map(|name| self.family(name)).collect::<Result<Vec<_>, _>>()?;
@@ -381,7 +381,7 @@ impl Database {
         Ok(())
     }
 
-    /// Reads all of it, so that the checksum of every block is compared. Blocks for long.
+    /// Reads the whole database to verify every block checksum. May block for a long time.
     pub fn verify(&self) -> Result<(), StateError> {
         for name in [KEYS, REVISIONS, LEASES, META] {
             let mut options = rocksdb::ReadOptions::default();
@@ -397,12 +397,12 @@ impl Database {
         Ok(())
     }
 
-    /// Makes a copy of the files, mostly by links.
+    /// Creates a RocksDB checkpoint, which consists mostly of hard links.
     pub fn checkpoint(&self, path: &Path) -> Result<(), StateError> {
         Ok(rocksdb::checkpoint::Checkpoint::new(&self.db)?.create_checkpoint(path)?)
     }
 
-    /// Another one has its place: its files go once nobody reads them any more.
+    /// Marks the database as replaced, so that its files are deleted when the last reference is dropped.
     pub fn replaced(&self) {
         self.replaced.get_or_init(|| DirectoryGuard::new(self.path.clone()));
     }

@@ -4,20 +4,21 @@ use std::path::Path;
 
 use super::database::StateError;
 
-/// Name of the file that names it.
+/// The file that holds the name of the current directory.
 const CURRENT: &str = "CURRENT";
 
-/// What the names of directories begin with that are or were in use.
+/// Name prefix of current and former state directories.
 const STATE: &str = "state-";
-/// The one of a new member.
+/// A new member's state directory.
 const FIRST: &str = "state-0";
-/// One that is being filled from a snapshot's file. Nothing names it, so that no member starts with what a crash leaves of it.
+/// Staging directory for a snapshot restore. `CURRENT` never points to it, so a member cannot start from a partial restore after
+/// a crash.
 pub const UNFINISHED: &str = "state-unfinished";
 
-/// Name of the directory in use; a new member gets its first one.
+/// Returns the name of the current directory, initializing it for a new member.
 ///
 /// # Errors
-/// The name is damaged or lost: all other directories would be taken for left over, and removed.
+/// Fails if the name is corrupt or lost: continuing would delete all other directories as leftovers.
 pub fn current(root: &Path) -> Result<String, StateError> {
     let named = match std::fs::read(root.join(CURRENT)) {
         Ok(name) => Some(String::from_utf8_lossy(&name).trim().to_owned()),
@@ -40,25 +41,26 @@ pub fn current(root: &Path) -> Result<String, StateError> {
     Ok(name)
 }
 
-/// Whether a database has tables, and not RocksDB's own file of that name: RocksDB would begin anew there, and remove them at the next start.
+/// Whether a database has SST files but lacks RocksDB's own `CURRENT` file. RocksDB would create an empty database there and
+/// delete them at the next start.
 fn has_lost_its_head(database: &Path) -> bool {
     let mut files = std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
     !database.join(CURRENT).exists() && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
 }
 
-/// Names the directory in use, so that a crash leaves the old name or the new one.
+/// Atomically sets the current directory: a crash leaves either the old name or the new one.
 pub fn switch(root: &Path, name: &str) -> Result<(), StateError> {
     let temporary = root.join("CURRENT.new");
     std::fs::write(&temporary, name)?;
     std::fs::File::open(&temporary)?.sync_all()?;
-    // What it names is there first.
+    // Make the target directory durable before pointing to it.
     std::fs::File::open(root)?.sync_all()?;
     std::fs::rename(&temporary, root.join(CURRENT))?;
     std::fs::File::open(root)?.sync_all()?;
     Ok(())
 }
 
-/// Makes the directory that has been filled the first one in use.
+/// Promotes the completed staging directory to the member's first state directory.
 pub fn finish(root: &Path) -> Result<(), StateError> {
     std::fs::rename(root.join(UNFINISHED), root.join(FIRST))?;
     switch(root, FIRST)
@@ -72,7 +74,7 @@ pub fn remove_others(root: &Path, current: &str) -> Result<(), StateError> {
         let is_ours = [STATE, "incoming-", "outgoing-"].iter().any(|ours| name.to_string_lossy().starts_with(ours));
         if is_ours && name != current {
             match std::fs::remove_dir_all(entry.path()) {
-                // A member of this process that has just stopped removes its own.
+                // A member that has just stopped in this process may be removing it concurrently.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 removed => removed?,
             }

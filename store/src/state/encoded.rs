@@ -7,15 +7,15 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use super::keys::Version;
 use crate::buffer_pool;
 
-/// Bytes of the first piece. A long answer is many pieces, so that none is copied to grow.
+/// Capacity of the first chunk. A long response is a list of chunks, so that growing it never copies.
 pub const FIRST_BYTES: usize = 1024;
-/// Numbers of the fields of a `RangeResponse`.
+/// Protobuf field numbers of `RangeResponse`.
 const HEADER: u32 = 1;
 const KVS: u32 = 2;
 const MORE: u32 = 3;
 const COUNT: u32 = 4;
 
-/// The header of a `RangeResponse`, behind so many bytes of room.
+/// Encodes the header of a `RangeResponse` after `room` reserved bytes.
 #[must_use]
 pub fn head(room: usize, header: &pb::ResponseHeader) -> Vec<u8> {
     let mut first = Vec::with_capacity(FIRST_BYTES);
@@ -24,27 +24,27 @@ pub fn head(room: usize, header: &pb::ResponseHeader) -> Vec<u8> {
     first
 }
 
-/// A `RangeResponse` in the making.
+/// Incremental encoder of a `RangeResponse`.
 pub struct Answer {
     pieces: Vec<Vec<u8>>,
     last: Vec<u8>,
 }
 
 impl Answer {
-    /// That goes on behind its first bytes.
+    /// Creates an encoder that appends to `first`.
     #[must_use]
     pub fn new(first: Vec<u8>) -> Self {
         Self { pieces: Vec::new(), last: first }
     }
 
-    /// Adds a key, the next in order.
+    /// Appends a key-value pair. Keys must be added in order.
     pub fn add(&mut self, kv: &Version<'_>) {
         let length = length(kv);
         let needed = length + 2 * encoded_len_varint(u64::MAX);
         if self.last.capacity() - self.last.len() < needed {
             let next = if needed > buffer_pool::PIECE_BYTES { Vec::with_capacity(needed) } else { buffer_pool::take() };
             let full = std::mem::replace(&mut self.last, next);
-            // Some clients take empty frames for an attack, and end the connection after a hundred.
+            // Some clients treat empty frames as an attack and close the connection after 100 of them.
             self.pieces.extend((!full.is_empty()).then_some(full));
         }
         encode_key(KVS, WireType::LengthDelimited, &mut self.last);
@@ -52,7 +52,7 @@ impl Answer {
         encode(kv, &mut self.last);
     }
 
-    /// The whole answer: whether there are more keys than in it, and how many there are.
+    /// Appends the `more` and `count` fields and returns the response's chunks.
     #[must_use]
     pub fn finish(mut self, more: bool, count: i64) -> Vec<Vec<u8>> {
         if more {
@@ -71,14 +71,14 @@ enum Field<'a> {
     Number(i64),
 }
 
-/// The fields of a `KeyValue`, the first one first.
+/// The fields of a `KeyValue`, in field number order.
 fn fields<'a>(kv: &Version<'a>) -> [Field<'a>; 6] {
     let Version { key, create_revision, mod_revision, version, value, lease } = *kv;
     let [create_revision, mod_revision, version, lease] = [create_revision, mod_revision, version, lease].map(Field::Number);
     [Field::Bytes(key), create_revision, mod_revision, version, Field::Bytes(value), lease]
 }
 
-/// Bytes of a `KeyValue`. What is empty or zero is left out; the number of each field fits into one byte.
+/// Encoded length of a `KeyValue`. Empty and zero fields are omitted; each tag takes one byte.
 fn length(kv: &Version<'_>) -> usize {
     let length = |field| match field {
         Field::Bytes([]) | Field::Number(0) => 0,
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_in_pieces_is_that_of_the_message() {
+    fn chunked_encoding_matches_prost_encoding() {
         let long = [b'v'; 3000];
         let versions = (0..200_i64).map(|number| Version {
             key: b"key",

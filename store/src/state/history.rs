@@ -14,7 +14,7 @@ use crate::limits::{RECENT_EVENTS_BYTES_MAX, WATCH_BATCH_BYTES_MAX, WATCH_BATCH_
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::watch::Batch;
 
-/// Changes that [`Recent::is_unchanged`] looks at: whoever writes waits meanwhile.
+/// Maximum number of changes that [`Recent::is_unchanged`] scans, because it blocks writers.
 const LOOKED_THROUGH_MAX: usize = 1000;
 
 /// The newest changes, without a gap, bounded in bytes.
@@ -22,15 +22,15 @@ const LOOKED_THROUGH_MAX: usize = 1000;
 pub struct Recent {
     changes: VecDeque<Kept>,
     bytes: usize,
-    /// The last of these revisions that changed a key with a hash, and which of its events did: keys themselves would hold on to
-    /// what came with them.
+    /// Maps a key's hash to the revision and event index of its latest change. Storing the keys themselves would pin the buffers
+    /// that they are slices of.
     newest: HashMap<u64, (i64, usize), ahash::RandomState>,
 }
 
 #[derive(Debug)]
 struct Kept {
     change: Arc<Change>,
-    /// What it takes beside those before it.
+    /// Memory used, excluding values shared with earlier changes.
     bytes: usize,
 }
 
@@ -42,7 +42,7 @@ impl Recent {
                 self.clear();
                 continue;
             }
-            // What is looked for is found by its distance from the first.
+            // Changes are indexed by their offset from the first revision, so there must be no gap.
             if self.changes.back().is_some_and(|last| last.change.revision + 1 != change.revision) {
                 self.clear();
             }
@@ -52,7 +52,7 @@ impl Recent {
                     let hash = self.newest.hasher().hash_one(&kv.key);
                     self.newest.insert(hash, (change.revision, place))
                 });
-                // The value before it is the one that an earlier change has brought, and in memory once.
+                // Count the previous value only once if an earlier change shares it.
                 bytes += size(event) - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
             }
             self.bytes += bytes;
@@ -71,8 +71,8 @@ impl Recent {
         }
     }
 
-    /// The newest version of a key at a revision, if it changed lately and not since: `Some(None)` where it was removed. Whoever
-    /// writes or reads a key has mostly written it before, and needs not ask the database.
+    /// Returns a key's latest version if it is in recent history and not newer than `at`; `Some(None)` means deleted. Most reads
+    /// and writes are of recently written keys, so this usually saves a database lookup.
     #[must_use]
     pub fn newest(&self, key: &Bytes, at: i64) -> Option<Option<KeyValue>> {
         let (revision, place) = *self.newest.get(&self.newest.hasher().hash_one(key)).filter(|(revision, _)| *revision <= at)?;
@@ -81,8 +81,8 @@ impl Recent {
         Some((kv.version > 0).then(|| kv.clone()))
     }
 
-    /// Whether nothing of an interval has changed after one revision and up to another. What is no longer in memory, or would
-    /// take long to look through, counts as changed.
+    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if they have been evicted or are too many
+    /// to scan.
     #[must_use]
     pub fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
         let Some(first) = self.changes.front().map(|kept| kept.change.revision).filter(|first| *first <= after + 1) else {
@@ -93,12 +93,12 @@ impl Recent {
         take <= LOOKED_THROUGH_MAX && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
     }
 
-    /// Forgets everything: the state was replaced.
+    /// Discards all changes, e.g. when the state is replaced.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// The events of an interval of keys and revisions, if the first revision is still in memory.
+    /// Returns the events of a key range in revisions `from..=to`, if `from` is still in memory.
     #[must_use]
     pub fn events(&self, range: &KeyRange, from: i64, to: i64) -> Option<Batch> {
         let first = self.changes.front()?.change.revision;
@@ -120,12 +120,12 @@ impl Recent {
     }
 }
 
-/// The versions that a change has made.
+/// The key versions written by a change.
 pub(super) fn keys_of(change: &Change) -> impl Iterator<Item = &KeyValue> {
     change.events.iter().filter_map(|event| event.kv.as_ref())
 }
 
-/// Bytes that an event takes.
+/// Estimated memory use of an event, in bytes.
 fn size(event: &Event) -> usize {
     size_of_pair(event.kv.as_ref()) + size_of_pair(event.prev_kv.as_ref()) + 64
 }
@@ -134,12 +134,12 @@ fn size_of_pair(kv: Option<&KeyValue>) -> usize {
     kv.map_or(0, |kv| kv.key.len() + kv.value.len() + 64)
 }
 
-/// Whether a batch, of so many bytes, takes no further revision.
+/// Whether a batch of `bytes` bytes is too large to add another revision.
 fn is_full(batch: &Batch, bytes: usize) -> bool {
     batch.events.len() >= WATCH_BATCH_EVENTS_MAX || bytes >= WATCH_BATCH_BYTES_MAX
 }
 
-/// Reads events from the database: rows of `revisions`, then the versions they speak of.
+/// Reads events from the database: rows of `revisions`, then the versions that they refer to.
 pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result<Batch, StateError> {
     if range.end == RangeEnd::Single {
         return read_one(database, &range.start, from, to);
@@ -152,7 +152,7 @@ pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result
     let mut bytes = 0;
     while let Some((stored, key)) = rows.item() {
         let revision = keys::to_revision(stored).ok_or(StateError::Damaged("revision"))?;
-        // Whole revisions only, so look at the size just where one begins.
+        // Batches hold whole revisions, so check the size only at the start of one.
         if is_full(&batch, bytes) && stored.ends_with(&[0; 4]) {
             batch.next = revision;
             break;
@@ -169,7 +169,7 @@ pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result
     Ok(batch)
 }
 
-/// The events of one key, from its own versions: what happened to all others is not looked at.
+/// Reads the events of one key from its own versions, without scanning other keys' history.
 fn read_one(database: &Database, key: &[u8], from: i64, to: i64) -> Result<Batch, StateError> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -195,7 +195,7 @@ fn read_one(database: &Database, key: &[u8], from: i64, to: i64) -> Result<Batch
     Ok(batch)
 }
 
-/// The event of one version. None where compaction took the version meanwhile.
+/// Returns the event of one version, or `None` if a concurrent compaction deleted it.
 fn event(database: &Database, key: &[u8], revision: i64) -> Result<Option<Event>, StateError> {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version_of_a_key_is_known_while_its_change_is() {
+    fn latest_version_is_cached_until_its_change_is_evicted() {
         let mut recent = Recent::default();
         recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "a", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
         let version = |recent: &Recent, key: &'static str| recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_of_a_change_of_several_is_known() {
+    fn every_key_of_a_multi_key_change_is_indexed() {
         let events = ["a", "b", "c"].into_iter().zip(1..).flat_map(|(key, version)| change(2, key, version, 0).events).collect();
         let mut recent = Recent::default();
         recent.extend([Arc::new(Change { revision: 2, events, is_whole: true })]);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_before_a_gap_is_forgotten() {
+    fn revision_gap_discards_earlier_changes() {
         let mut recent = Recent::default();
         recent.extend([change(2, "a", 1, 0), change(1000, "a", 2, 0)].map(Arc::new));
         let all = KeyRange::new(&"a".into(), &"b".into());
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_other_keys_leave_an_interval_as_it_was() {
+    fn range_is_unchanged_by_writes_to_other_keys() {
         let mut recent = Recent::default();
         let range = KeyRange::new(&"b".into(), &"c".into());
         assert!(recent.is_unchanged(&range, 7, 7), "nothing has happened");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_replaced_counts_once() {
+    fn shared_previous_value_is_counted_once() {
         const VERSIONS: usize = 16;
         let mut recent = Recent::default();
         let mut before = None;

@@ -8,15 +8,15 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use kontiki_proto::mvccpb::KeyValue;
 
-/// Ends an escaped key: sorts before every continuation of it.
+/// Terminator of an escaped key; sorts before any longer key with the same prefix.
 const END: [u8; 2] = [0, 1];
-/// Stands for a zero byte inside a key.
+/// Escape sequence for a zero byte in a key.
 const ZERO: [u8; 2] = [0, 0xff];
-/// Begins the record of a version that removes its key.
+/// First byte of a tombstone record.
 const REMOVED: u8 = 2;
-/// Begins that of a version that is the first change of its revision. Later ones have higher numbers (see [`place`]).
+/// First byte of a record with sub-revision 0. Later sub-revisions use higher values (see [`place`]).
 const WRITTEN: u8 = 1;
-/// Bytes before the value.
+/// Length of the record header that precedes the value.
 const HEAD: usize = 25;
 
 /// The escaped key: prefix of all its versions.
@@ -27,7 +27,7 @@ pub fn escaped(key: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// The escaped key without its end: where keys that are not smaller begin.
+/// The escaped key without its terminator: the lower bound of all keys greater than or equal to `key`.
 #[must_use]
 pub fn escaped_open(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 12);
@@ -41,7 +41,7 @@ pub fn escaped_open(key: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// Where the versions of a key begin that are not newer than a revision.
+/// The RocksDB key of a version. Seeking to it finds the newest version at or before `revision`.
 #[must_use]
 pub fn version(key: &[u8], revision: i64) -> Vec<u8> {
     let mut version = escaped(key);
@@ -49,14 +49,14 @@ pub fn version(key: &[u8], revision: i64) -> Vec<u8> {
     version
 }
 
-/// Splits a stored key into the escaped key (with its end) and the revision.
+/// Splits a stored key into the escaped key (with its terminator) and the revision.
 #[must_use]
 pub fn split(stored: &[u8]) -> Option<(&[u8], i64)> {
     let (key, revision) = stored.split_last_chunk::<8>()?;
     Some((key, (!u64::from_be_bytes(*revision)).cast_signed()))
 }
 
-/// The escaped key of a stored version: what filters know.
+/// The escaped key of a stored version: the prefix that Bloom filters index.
 #[must_use]
 pub fn of_version(stored: &[u8]) -> &[u8] {
     stored.split_last_chunk::<8>().map_or(stored, |(key, _)| key)
@@ -68,7 +68,7 @@ pub fn is_version(stored: &[u8]) -> bool {
     of_version(stored).ends_with(&END)
 }
 
-/// The key that was escaped.
+/// Recovers the original key from an escaped one.
 #[must_use]
 pub fn unescaped(escaped: &[u8]) -> Cow<'_, [u8]> {
     let inner = escaped.strip_suffix(&END).unwrap_or(escaped);
@@ -86,8 +86,7 @@ pub fn unescaped(escaped: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(key)
 }
 
-/// The record of a version, in the place of what was in `record`; `version` 0 is a removal. `place` is which of its revision's
-/// changes it is.
+/// Encodes a version into `record`, replacing its contents; `version` 0 is a tombstone. `place` is the sub-revision.
 pub fn write_record(kv: &KeyValue, place: u32, record: &mut Vec<u8>) {
     record.clear();
     record.reserve(HEAD + kv.value.len());
@@ -102,21 +101,21 @@ pub fn write_record(kv: &KeyValue, place: u32, record: &mut Vec<u8>) {
     record.extend_from_slice(&kv.value);
 }
 
-/// Bytes that a version of a key counts.
+/// The number of bytes that a key version adds to the keyspace size.
 #[must_use]
 pub fn weight(key: &[u8], record: &[u8]) -> i64 {
-    // The key stands in both families, each time with a revision.
+    // The key is stored in two column families, each time with a revision.
     i64::try_from(2 * key.len() + 2 * 12 + record.len()).unwrap_or(i64::MAX)
 }
 
-/// Which of its revision's changes a version was, for when `revisions` no longer knows it: there is nothing else to tell it by once
-/// the others are gone. All behind the 253rd count as that one, and removals, which go first, as the first.
+/// Returns a record's sub-revision, which is not stored anywhere else once its row in `revisions` is compacted. Saturates at 253.
+/// Returns 0 for tombstones, which compaction deletes first.
 #[must_use]
 pub fn place(record: &[u8]) -> u8 {
     record.first().map_or(0, |first| first.saturating_sub(REMOVED))
 }
 
-/// Whether a record is a removal.
+/// Whether a record is a tombstone.
 #[must_use]
 pub fn is_removal(record: &[u8]) -> bool {
     record.first() == Some(&REMOVED)
@@ -125,22 +124,22 @@ pub fn is_removal(record: &[u8]) -> bool {
 /// A version of a key as it is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct Version<'a> {
-    /// The key.
+    /// The unescaped key.
     pub key: &'a [u8],
     /// The revision in which it was created.
     pub create_revision: i64,
-    /// That of this version.
+    /// The revision of this version.
     pub mod_revision: i64,
-    /// Its number; 0 is a removal.
+    /// Number of writes since the key's creation; 0 is a tombstone.
     pub version: i64,
-    /// The value.
+    /// The value; empty for a tombstone.
     pub value: &'a [u8],
-    /// The lease that it ends with.
+    /// ID of the attached lease, or 0.
     pub lease: i64,
 }
 
 impl<'a> Version<'a> {
-    /// Of a record.
+    /// Decodes a record. Returns `None` if it is too short.
     #[must_use]
     pub fn of(key: &'a [u8], mod_revision: i64, record: &'a [u8]) -> Option<Self> {
         let (head, value) = record.split_first_chunk::<HEAD>()?;
@@ -157,14 +156,14 @@ impl<'a> From<&'a KeyValue> for Version<'a> {
     }
 }
 
-/// The key and value of a record, with what `copy` makes of the value.
+/// Decodes a record into a `KeyValue`, copying the value with `copy`.
 #[must_use]
 pub fn key_value(key: Bytes, mod_revision: i64, record: &[u8], copy: impl FnOnce(&[u8]) -> Bytes) -> Option<KeyValue> {
     let Version { create_revision, version, value, lease, .. } = Version::of(&[], mod_revision, record)?;
     Some(KeyValue { key, create_revision, mod_revision, version, value: copy(value), lease })
 }
 
-/// Key in `revisions`: a revision, and the place of a change in it.
+/// Key in `revisions`: the main revision and the sub-revision.
 #[must_use]
 pub fn revision(main: i64, sub: u32) -> [u8; 12] {
     let mut key = [0; 12];
@@ -210,7 +209,7 @@ mod tests {
         }
 
         #[test]
-        fn a_record_says_where_its_revision_has_it(place in 0_u32..600) {
+        fn record_stores_sub_revision_up_to_253(place in 0_u32..600) {
             let mut record = vec![];
             write_record(&KeyValue { version: 1, ..Default::default() }, place, &mut record);
             prop_assert!(!is_removal(&record));

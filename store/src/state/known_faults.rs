@@ -46,7 +46,7 @@ fn send_snapshot(sender: &Real, receiver: &Real) {
 }
 
 #[test]
-fn the_revision_stays_where_a_member_ends_while_it_cleans_up_a_last_removal() {
+fn revision_survives_restart_during_compaction_of_last_tombstone() {
     let mut real = compacted_at_a_removal();
     let one_step = Pace { step: 1, ..Pace::default() };
     one_step.stop.cancel();
@@ -59,7 +59,7 @@ fn the_revision_stays_where_a_member_ends_while_it_cleans_up_a_last_removal() {
 }
 
 #[tokio::test]
-async fn a_watch_from_the_compacted_revision_hears_of_the_removal_there() {
+async fn watch_from_compacted_revision_receives_its_delete_event() {
     let mut real = compacted_at_a_removal();
     real.state.as_ref().unwrap().clean(&Pace::default());
     for source in ["memory", "disk"] {
@@ -72,7 +72,7 @@ async fn a_watch_from_the_compacted_revision_hears_of_the_removal_there() {
 }
 
 #[test]
-fn a_transaction_that_reads_what_is_compacted_writes_nothing_whoever_proposed_it() {
+fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
     let real = compacted_at_a_removal();
     let state = real.state.as_ref().unwrap();
     let requests = [
@@ -81,7 +81,7 @@ fn a_transaction_that_reads_what_is_compacted_writes_nothing_whoever_proposed_it
     ];
     let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
     let transaction = Operation::Txn(pb::TxnRequest { success, ..Default::default() });
-    // This member is the first; nobody here waits for the answer to the second.
+    // This member is proposer 1; no local caller waits for proposer 2's result.
     for (proposer, index) in [(1, 5), (2, 6)] {
         let proposal = wire_pb::Proposal { proposer, number: 1, operation: Some(transaction.clone()), ..Default::default() };
         let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
@@ -110,7 +110,7 @@ fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_ahead_of_its_member_is_not_turned_back_by_a_snapshot() {
+async fn snapshot_does_not_rewind_watch_on_future_revision() {
     let (mut sender, mut receiver) = (Real::new(), Real::new());
     sender.apply(&[put("a"), put("a"), put("a"), put("a")]);
     receiver.apply(&[put("a")]);

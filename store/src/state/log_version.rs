@@ -9,7 +9,8 @@ use super::store::State;
 use crate::log_version::{LogVersion, TooOld, Versions};
 
 impl Writer<'_> {
-    /// Applies what follows by a later version. What members have published is not looked at again: they do not all keep the same of it.
+    /// Switches subsequent entries to a newer log version. The members' published versions are not rechecked, because the stored
+    /// attributes can differ between members.
     pub(super) fn raise_log_version(&mut self, raise: wire_pb::RaiseLogVersion) -> Result<(), TooOld> {
         let (Versions { cluster, own }, next) = (self.memory.versions, LogVersion::of(raise.version));
         if next > cluster {
@@ -22,13 +23,13 @@ impl Writer<'_> {
 }
 
 impl State {
-    /// The version of the log as of the last applied entry, and the newest that this member knows.
+    /// The log version as of the last applied entry, and the newest that this member supports.
     #[must_use]
     pub fn versions(&self) -> Versions {
         self.memory().versions
     }
 
-    /// Takes nothing from now on that is newer than a version; fails where the state is so already.
+    /// Limits this member to log version `own`. Fails if the state is already at a newer one.
     pub fn keep_to(&self, own: LogVersion) -> Result<(), StateError> {
         let mut memory = self.memory.write();
         memory.versions = Versions::new(memory.versions.cluster, own)?;
@@ -57,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn from_the_second_version_on_a_late_note_takes_no_time_from_who_was_given_the_identifier_since() {
+    fn stale_checkpoint_does_not_shorten_regranted_lease_from_version_2() {
         let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 });
         let cases = [
             (vec![note(1, 3)], 3),
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_applied_of_an_entry_that_this_member_is_too_old_for() {
+    fn unsupported_entry_is_not_partially_applied() {
         let own = LogVersion::NEWEST.number();
         let cases = [
             (None, TooOld::Operation(1)),
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_build_has_stored_is_refused_and_not_called_damaged() {
+    fn newer_log_version_is_rejected_but_not_reported_as_corruption() {
         let real = Real::new();
         let database = real.state.as_ref().unwrap().database();
         let newer = wire_pb::RaiseLogVersion { version: LogVersion::NEWEST.number() + 1 };

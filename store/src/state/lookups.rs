@@ -12,18 +12,18 @@ use crate::limits::{LOOKUPS_BYTES_MAX, LOOKUPS_MAX};
 
 type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 
-/// The newest versions of some keys, or that they have none. Two halves: when the newer one is full, the older one goes, without
-/// whatever was asked for meanwhile.
+/// Caches the latest version of keys, or their absence, in two generations. When the newer one is full, the older one is dropped;
+/// a hit promotes an entry to the newer one.
 #[derive(Clone, Debug, Default)]
 pub struct Lookups {
     newer: Found,
     older: Found,
-    /// Bytes that came into the newer half.
+    /// Bytes inserted into the newer generation.
     bytes: usize,
 }
 
 impl Lookups {
-    /// What is known of a key: `Some(None)` where it is not there.
+    /// Returns the cached lookup; `Some(None)` means that the key does not exist.
     pub fn get(&mut self, key: &Bytes) -> Option<Option<KeyValue>> {
         if let Some(found) = self.newer.get(key) {
             return Some(found.clone());
@@ -33,15 +33,15 @@ impl Lookups {
         Some(found)
     }
 
-    /// Remembers what the database said of a key.
+    /// Caches the result of a database lookup.
     pub fn insert(&mut self, key: &Bytes, found: Option<&KeyValue>) {
-        // A copy: the key is a part of the request that it came with, which would stay as a whole.
+        // Copy the key: it is a slice of its request and would keep all of it in memory.
         let key = Bytes::copy_from_slice(key);
         let found = found.map(|kv| KeyValue { key: key.clone(), ..kv.clone() });
         self.keep(key, found);
     }
 
-    /// A key is about to change.
+    /// Invalidates a key that is about to change.
     pub fn forget(&mut self, key: &Bytes) {
         if self.newer.remove(key).is_none() {
             self.older.remove(key);
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_stays_and_the_rest_is_bounded() {
+    fn hot_key_stays_cached_and_entry_count_is_bounded() {
         let mut lookups = Lookups::default();
         let often = KeyValue { key: "often".into(), version: 3, ..KeyValue::default() };
         lookups.insert(&often.key, Some(&often));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn long_values_take_the_place_of_many() {
+    fn cache_is_bounded_by_value_size() {
         let mut lookups = Lookups::default();
         let value = Bytes::from(vec![0; LOOKUPS_BYTES_MAX]);
         for number in 0..10 {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_changes_is_asked_for_anew() {
+    fn forget_invalidates_key_in_either_generation() {
         let mut lookups = Lookups::default();
         for number in 0..=LOOKUPS_MAX {
             lookups.insert(&key(number), None);

@@ -14,10 +14,10 @@ use crate::limits::{IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::{compare, select};
 
-/// A disk's failure stops the member; a refusal is an answer.
+/// The outer error is a storage failure that stops the member; the inner one is returned to the client.
 type Answer<T> = Result<Result<T, Error>, StateError>;
 
-/// Which revision a read means, or why it cannot be had.
+/// Resolves a read's requested revision. Fails if it is in the future or compacted.
 pub fn readable(wanted: i64, current: i64, compacted: i64) -> Result<i64, Error> {
     match wanted {
         wanted if wanted > current => Err(Error::FutureRevision),
@@ -50,7 +50,7 @@ impl Writer<'_> {
         Ok(pb::DeleteRangeResponse { header: None, deleted: i64::try_from(found.count).unwrap_or(i64::MAX), prev_kvs })
     }
 
-    /// Compares, then acts. All conditions, nested ones too, look at the state before the transaction.
+    /// Executes a transaction. All comparisons, including nested ones, are evaluated against the state before it.
     pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> Answer<pb::TxnResponse> {
         let mut path = Vec::new();
         self.choose(request, &mut path)?;
@@ -90,7 +90,7 @@ impl Writer<'_> {
     }
 
     fn remove(&mut self, mut previous: KeyValue) {
-        // Watches will read such a change from the database: all of its values at once might be more than there is memory.
+        // All values of a large deletion might not fit in memory, so watches read such a change from the database.
         if self.removed_bytes > RECENT_EVENTS_BYTES_MAX {
             previous.value = Bytes::new();
         }
@@ -171,7 +171,8 @@ impl Writer<'_> {
         Ok(Ok(()))
     }
 
-    /// The header says nothing: whoever answers fills it, and that of a transaction within another stays empty with etcd.
+    /// Executes the chosen branches. The header is left empty: the request handler fills it in, except for nested transactions,
+    /// as in etcd.
     fn run<'a>(
         &mut self,
         request: &pb::TxnRequest,
@@ -217,7 +218,7 @@ impl Writer<'_> {
         Ok(select::finish(request, found.kvs, i64::try_from(found.count).unwrap_or(i64::MAX)))
     }
 
-    /// Inside a transaction a header says nothing but the revision.
+    /// Inside a transaction, a header contains only the revision.
     #[allow(clippy::unnecessary_wraps)]
     fn header(&self) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader { revision: self.current_revision(), ..Default::default() })
@@ -228,7 +229,7 @@ fn branch(request: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &request.success } else { &request.failure }
 }
 
-/// Answers a transaction that only reads, without the log.
+/// Executes a read-only transaction without going through the log.
 pub fn read_only(
     database: &super::database::Database,
     request: &pb::TxnRequest,

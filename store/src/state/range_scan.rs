@@ -13,21 +13,21 @@ use crate::limits::RECENT_EVENTS_BYTES_MAX;
 use crate::mvcc::range::KeyRange;
 use crate::mvcc::{compare, select};
 
-/// What a read has to bring from the database.
+/// Returns the scan parameters for a range request.
 #[must_use]
 pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
     let by_value = request.sort_target == SortTarget::Value as i32;
     Wanted { revision, limit: select::scan_limit(request), values: !request.keys_only || by_value }
 }
 
-/// What [`select::finish`] needs for the answer to a range.
+/// Collects the keys and the count that [`select::finish`] needs to build a range response.
 pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest, revision: i64) -> Result<Found, StateError> {
     let (range, wanted) = (KeyRange::new(&request.key, &request.range_end), wanted(request, revision));
     if request.count_only || select::is_plain(request) {
         return view::scan(database, overlay, &range, wanted);
     }
     let (mut found, mut copies) = (Found::default(), Copies::default());
-    // With a limit few stay, and each would keep what it shares an allocation with.
+    // With a limit, few keys are kept, and each would pin a whole shared allocation.
     let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
     pass(database, overlay, &range, revision, |version| {
         found.count += 1;
@@ -50,7 +50,7 @@ pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, re
     Ok(so_far.unwrap_or_else(|| compare::holds(condition, &[])))
 }
 
-/// The keys that a removal takes. They have their values until those are more than recent history holds.
+/// Returns the keys that a range deletion removes. Values are included until their total exceeds the capacity of recent history.
 pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revision: i64) -> Result<Found, StateError> {
     let (mut kvs, mut copies, mut bytes) = (Vec::new(), Copies::default(), 0);
     pass(database, overlay, range, revision, |version| {
@@ -66,7 +66,7 @@ fn copied(found: &Version<'_>, with_value: bool, mut copy: impl FnMut(&[u8]) -> 
     KeyValue { key, create_revision, mod_revision, version, value, lease }
 }
 
-/// Calls something for each live key of an interval in their order, whether it is stored or about to be.
+/// Calls `call` for each live key of a range in key order, merging stored and pending writes.
 fn pass(
     database: &Database,
     overlay: &Overlay,

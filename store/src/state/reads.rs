@@ -17,12 +17,12 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::select;
 use crate::watch::History;
 
-/// How often a read that a compaction overtakes begins anew.
+/// Maximum attempts of a read that races with compactions.
 const READS_MAX: u32 = 10;
 
 impl State {
-    /// Reads from the state as it is. A compaction, or a snapshot that is installed, may take what a read is about to find: it begins
-    /// anew then. `read` returns the oldest revision that it looked at beside what it found.
+    /// Reads the current state, retrying if a concurrent compaction or snapshot installation may have removed data that the read
+    /// needed. `read` returns the oldest revision that it accessed, and its result.
     fn whole<T>(&self, mut read: impl FnMut(&Present) -> Result<(i64, T), Error>) -> Result<T, Error> {
         for _ in 0..READS_MAX {
             let (oldest, found) = read(&self.present())?;
@@ -33,7 +33,7 @@ impl State {
         Err(Error::Compacted)
     }
 
-    /// Answers a read from local state.
+    /// Serves a range request from local state.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.whole(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
@@ -46,7 +46,8 @@ impl State {
         })
     }
 
-    /// The same answer as bytes, behind so many of room. Blocks while another reads the same.
+    /// Like [`Self::range`], but returns the encoded response after `room` reserved bytes. Blocks while an identical read is in
+    /// progress.
     pub fn range_encoded(&self, request: &pb::RangeRequest, room: usize) -> Result<Encoded, Error> {
         let Some(limit) = select::plain_limit(request) else {
             let answer = self.range(request)?;
@@ -73,9 +74,9 @@ impl State {
         })
     }
 
-    /// Several keys, read together with whoever asks for the same.
+    /// Reads a multi-key range, sharing the response with identical concurrent requests.
     fn range_shared(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize, room: usize) -> Result<Encoded, Error> {
-        // What was written before this moment has to be in the answer.
+        // The response must include all writes up to this point.
         let now = self.present();
         operations::readable(request.revision, now.revision, now.compacted)?;
         loop {
@@ -85,12 +86,12 @@ impl State {
                 let header = self.header(body.revision.max(now.revision));
                 return Ok(Encoded::joined(encoded::head(room, &header), shared));
             }
-            // Too old for this client, and for all who come after it. The next answer begins after that moment: there is no third.
+            // Stale for this and all later requests. The next read starts after `now`, so one retry is enough.
             self.answers.leave(request, &shared);
         }
     }
 
-    /// What comes behind the header of an answer.
+    /// Reads and encodes a response without its header.
     fn body(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize) -> Result<Body, Error> {
         self.whole(|present| {
             let revision = operations::readable(request.revision, present.revision, present.compacted)?;
@@ -112,25 +113,25 @@ impl State {
         view::visit(&present.database, range, revision, limit, call).map_err(|error| self.unreadable(&error))
     }
 
-    /// Whether a read is small enough for the thread that asks.
+    /// Whether a read is cheap enough to run on the calling thread.
     #[must_use]
     pub fn is_small(request: &pb::RangeRequest) -> bool {
         KeyRange::new(&request.key, &request.range_end).end == RangeEnd::Single
     }
 
-    /// Answers a transaction that writes nothing.
+    /// Serves a read-only transaction.
     pub fn read_only_txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.whole(|present| {
             let Present { database, revision, compacted } = present;
             let answer = operations::read_only(database, request, *revision, *compacted);
             let mut response = answer.map_err(|error| self.unreadable(&error))??;
             response.header = Some(self.header(*revision));
-            // It may have read anything that was there.
+            // The transaction may have read any revision back to the compacted one.
             Ok((*compacted, response))
         })
     }
 
-    /// A hash over what is readable at a revision; zero is the last one.
+    /// Hashes the live keys and values at a revision; zero means the latest.
     pub fn hash(&self, revision: i64) -> Result<kontiki_proto::kontiki::store::v1::HashResponse, Error> {
         self.whole(|present| {
             let at = operations::readable(revision, present.revision, present.compacted)?;
@@ -141,12 +142,12 @@ impl State {
     }
 }
 
-/// Adds a key to an answer.
+/// Appends a key to the response, without its value if `keys_only` is set.
 fn add(request: &pb::RangeRequest, answer: &mut Answer, found: &Version<'_>) {
     answer.add(&Version { value: if request.keys_only { &[] } else { found.value }, ..*found });
 }
 
-/// The whole of an answer: there are so many keys, and it may have so many.
+/// Completes the response for a range of `count` keys, of which at most `limit` are returned.
 fn finish(request: &pb::RangeRequest, answer: Answer, limit: usize, count: usize) -> Vec<Vec<u8>> {
     answer.finish(!request.count_only && count > limit, i64::try_from(count).unwrap_or(i64::MAX))
 }
@@ -162,7 +163,7 @@ mod tests {
     use super::super::tests::Real;
     use super::*;
 
-    /// The last revision, and that of the one key, which every revision changes.
+    /// Returns the header revision and the key's `mod_revision` from each read path. Every revision modifies that key.
     fn read_all_ways(state: &State) -> Vec<(i64, Option<i64>)> {
         let one = pb::RangeRequest { key: "a".into(), ..Default::default() };
         let all = pb::RangeRequest { range_end: "b".into(), ..one.clone() };
@@ -174,7 +175,7 @@ mod tests {
         answers.iter().map(|found| (found.header.unwrap().revision, found.kvs.first().map(|kv| kv.mod_revision))).collect()
     }
 
-    /// Reads while something else is done; every answer must be a state that there was.
+    /// Reads concurrently with `work` and asserts that every response is consistent.
     fn reading_meanwhile(state: &State, work: impl FnOnce()) {
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -190,7 +191,7 @@ mod tests {
         });
     }
 
-    /// Changes the key and leaves nothing of what was before.
+    /// Updates the key and compacts all its earlier versions.
     fn replace(real: &mut Real) {
         real.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
         let revision = real.state.as_ref().unwrap().current_revision();
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_a_compaction_overtakes_answers_a_state_that_there_was() {
+    fn read_concurrent_with_compaction_is_consistent() {
         let mut real = Real::new();
         replace(&mut real);
         let state = real.state.clone().unwrap();
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_during_which_a_snapshot_is_installed_answers_a_state_that_there_was() {
+    fn read_concurrent_with_snapshot_install_is_consistent() {
         let (mut sender, mut receiver) = (Real::new(), Real::new());
         replace(&mut receiver);
         let state = receiver.state.clone().unwrap();

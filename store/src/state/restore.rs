@@ -11,14 +11,13 @@ use super::history::Recent;
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, StoredMembership};
 use crate::service::identity::Begin;
 
-/// Gives the state the new cluster's members; what it knew of the old ones goes, and so do alarms. `bump` is added to the last
-/// revision, and history before it is over: so clients that saw what the snapshot lacks read anew. Without it the new cluster
-/// decides where revisions go on, for its members are restored one by one and have to agree.
+/// Installs the new cluster's membership and deletes the old members' metadata and all alarms. `bump` is added to the last
+/// revision and earlier history is marked compacted, so that clients that saw newer data must relist. With `None`, the new
+/// cluster chooses its first revision through the log, because its members are restored separately and must agree.
 pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<(), StateError> {
     let voters: BTreeSet<u64> = begin.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
     let membership = Membership::new(vec![voters], begin.members.clone()).map_err(|_| StateError::Damaged("new membership"))?;
-    // The old cluster's terms mean nothing to the new one's members, whose first vote is of term 1:
-    // it must lie behind everything that they begin with.
+    // Reset the term to 0: the new cluster's first vote has term 1 and must be newer than every restored log ID.
     let before_all = LeaderId { term: 0, node_id: 0 };
     let memory = database.load()?;
     let applied = memory.applied.map(|applied| LogId { leader_id: before_all, index: applied.index });
@@ -53,7 +52,7 @@ pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<
     database.flush()
 }
 
-/// Applies what came after the state was written.
+/// Applies the log entries that are newer than the stored state.
 pub fn catch_up(database: &Database, missing: Vec<Entry>) -> Result<(), StateError> {
     if missing.is_empty() {
         return Ok(());

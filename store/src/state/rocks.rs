@@ -6,26 +6,26 @@ use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, Options, SliceTr
 
 use super::keys;
 
-/// Bits that a filter has for each key: one look in a hundred is in vain.
+/// Bloom filter bits per key, for a false positive rate of about 1%.
 const FILTER_BITS: f64 = 10.0;
-/// Part of a write buffer that its filter takes.
+/// Size of the memtable Bloom filter, as a fraction of the write buffer.
 const MEMTABLE_FILTER_PART: f64 = 0.05;
-/// Bytes of a table: a search opens one in each level, so they are few.
+/// Target SST file size. A lookup opens one file per level, so the number of files is kept small.
 const TABLE_BYTES: u64 = 32 << 20;
-/// Bytes of the first level below the newest tables. Each merge rewrites it, so it is not much larger than what comes in.
+/// Size of the base level below L0. Every L0 compaction rewrites it, so it is not much larger than the input.
 const LEVEL_BYTES: u64 = 32 << 20;
-/// New tables that are merged at once. Each merge rewrites the first level, so that twice as many take half the time; each search
-/// asks all of their filters.
+/// Number of L0 files that triggers a compaction. Each compaction rewrites the base level, so doubling this halves that work, but
+/// every lookup checks the filters of all L0 files.
 const NEW_TABLES: i32 = 8;
-/// How each level is compressed. What is new is merged again soon: compressing it each time took a fiftieth of the time of a write.
+/// Compression per level. The upper levels are rewritten soon, and compressing them costs about 2% of write time.
 const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
-/// Tables that stay open, with their index and filter: about one byte for a hundred that they hold.
+/// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its size.
 const OPEN_FILES_MAX: i32 = 128;
 
-/// Bytes of a table after which the disk is told to write them: all at once at its end would hold up the log.
+/// Incremental sync interval for SST files. Syncing a whole file at once would delay the Raft log's writes.
 const SYNCED_BYTES: u64 = 1 << 20;
 
-/// Memory that all of a member's RocksDB may use together.
+/// The memory budget shared by all of a member's RocksDB databases.
 pub struct Budget {
     cache: Cache,
     buffers: WriteBufferManager,
@@ -34,8 +34,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Splits a number of bytes into thirds: the cache, the buffer that is written to, and the one before it, which is on its way to
-    /// the disk. What fits into a buffer is sorted there; all else is read, merged and written again, more often the smaller they are.
+    /// Splits `bytes` into thirds: the block cache, the active memtable and the memtable being flushed. Smaller memtables sort
+    /// less data in memory and cause more compaction work.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let cache = Cache::new_lru_cache(bytes / 3);
@@ -48,13 +48,13 @@ impl Budget {
         Self { cache, buffers, buffer_bytes: bytes / 3, env }
     }
 
-    /// Bytes of the write buffers at the moment.
+    /// Current memory use of the write buffers, in bytes.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.buffers.get_usage()
     }
 
-    /// Options of a database.
+    /// Database options within this budget.
     #[must_use]
     pub fn options(&self) -> Options {
         let mut options = Options::default();
@@ -67,8 +67,8 @@ impl Budget {
         options.set_max_background_jobs(2);
         options.set_bytes_per_sync(SYNCED_BYTES);
         options.set_max_open_files(OPEN_FILES_MAX);
-        // By default they are sorted into 64 shards with room for two each: with some thirty tables a third one is in one of
-        // them, and every search opens the three by turns.
+        // The default is 64 shards of two files each. With about 30 files, some shard gets three, and every lookup then evicts
+        // and reopens them.
         options.set_table_cache_num_shard_bits(0);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
@@ -79,7 +79,7 @@ impl Budget {
         options
     }
 
-    /// Options of a column family.
+    /// Default column family options within this budget.
     #[must_use]
     pub fn column_options(&self) -> Options {
         let mut options = Options::default();
@@ -87,8 +87,8 @@ impl Budget {
         options
     }
 
-    /// Options of the column family that holds versions of keys. Filters tell where no version of a key is: every write asks for
-    /// the newest one, and most tables and buffers have none.
+    /// Options of the column family of key versions. Adds prefix Bloom filters: every write looks up the key's latest version,
+    /// and most SST files and memtables do not contain the key.
     #[must_use]
     pub fn versions_options(&self) -> Options {
         let mut options = Options::default();
@@ -109,7 +109,7 @@ impl Budget {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_block_size(8 * 1024);
-        // Every write looks at them: finding them in the cache takes longer than reading them.
+        // Every write uses index and filter blocks, and a block cache lookup costs more than reading them.
         table.set_cache_index_and_filter_blocks(false);
         table.set_format_version(5);
         table
@@ -125,12 +125,12 @@ impl Budget {
         options.set_max_bytes_for_level_base(LEVEL_BYTES);
         options.set_level_zero_file_num_compaction_trigger(NEW_TABLES);
         options.set_compression_per_level(&COMPRESSION);
-        // RocksDB's threads know no simulated time: what a snapshot's files are would depend on how far they have come.
+        // RocksDB's background threads ignore simulated time, and would make a snapshot's files nondeterministic.
         options.set_disable_auto_compactions(cfg!(feature = "simulation"));
     }
 }
 
-/// Bytes of the files in a directory; what vanishes meanwhile counts nothing.
+/// Total size of the files in a directory, ignoring any that are deleted concurrently.
 #[must_use]
 pub fn directory_bytes(path: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(path) else {
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_that_are_read_stay_open() {
+    fn sst_files_are_not_reopened_by_repeated_reads() {
         const TABLES: u8 = 100;
         let folder = tempfile::tempdir().unwrap();
         let mut options = Budget::new(8 << 20).options();
@@ -155,7 +155,7 @@ mod tests {
         options.set_disable_auto_compactions(true);
         let database = DB::open(&options, folder.path()).unwrap();
         let read_all = || {
-            // None is in the tables, and all may have it.
+            // Each key is absent, but within the key range of one SST file.
             assert!((0..TABLES).all(|table| database.get([table, 1]).unwrap().is_none()));
             options.get_ticker_count(Ticker::NoFileOpens)
         };

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 
-/// What an answer depends on beside the state: two requests that have this in common are answered alike.
+/// Deduplication key: the request fields that determine the response for a given state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Asked {
     key: Bytes,
@@ -27,7 +27,7 @@ struct Asked {
 impl From<&pb::RangeRequest> for Asked {
     fn from(request: &pb::RangeRequest) -> Self {
         let pb::RangeRequest { key, range_end, revision, limit, keys_only, count_only, .. } = request;
-        // Copies: what comes with a request is a part of all that its connection has read.
+        // Copy the keys: they are slices of the connection's read buffer and would pin it.
         Self {
             key: Bytes::copy_from_slice(key),
             range_end: Bytes::copy_from_slice(range_end),
@@ -39,42 +39,42 @@ impl From<&pb::RangeRequest> for Asked {
     }
 }
 
-/// An answer without its header.
+/// An encoded range response without its header.
 #[derive(Debug)]
 pub struct Body {
     /// The revision of the state that was read.
     pub revision: i64,
-    /// What comes behind the header.
+    /// The encoded chunks that follow the header.
     pub pieces: Vec<Bytes>,
 }
 
-/// An answer that is being read, or sent.
+/// A shared response that is being read or sent.
 #[derive(Debug, Default)]
 pub struct Shared {
     body: OnceLock<Result<Body, Error>>,
 }
 
 impl Shared {
-    /// The answer; the first who asks reads it, the others wait for him. Blocks.
+    /// Returns the body. The first caller runs `read`; the others block until it finishes.
     pub fn read(&self, read: impl FnOnce() -> Result<Body, Error>) -> Result<&Body, Error> {
         self.body.get_or_init(read).as_ref().map_err(Clone::clone)
     }
 
-    /// What comes behind the header, once it is read.
+    /// The body's chunks; empty until the read has succeeded.
     #[must_use]
     pub fn pieces(&self) -> &[Bytes] {
         self.body.get().and_then(|body| body.as_ref().ok()).map_or(&[], |body| &body.pieces)
     }
 }
 
-/// The answers that are under way.
+/// Registry of in-flight shared responses.
 #[derive(Debug, Default)]
 pub struct Answers {
     under_way: Mutex<HashMap<Asked, Weak<Shared>>>,
 }
 
 impl Answers {
-    /// The answer to a request that is under way, or the beginning of one.
+    /// Returns the in-flight response to an identical request, or registers a new one.
     pub fn join(&self, request: &pb::RangeRequest) -> Arc<Shared> {
         let asked = Asked::from(request);
         let mut under_way = self.under_way.lock();
@@ -87,7 +87,7 @@ impl Answers {
         shared
     }
 
-    /// Lets nobody join an answer any more.
+    /// Unregisters `old`, so that later requests cannot join it.
     pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<Shared>) {
         let asked = Asked::from(request);
         let mut under_way = self.under_way.lock();
@@ -97,12 +97,12 @@ impl Answers {
     }
 }
 
-/// An answer as the bytes of its message.
+/// A protobuf-encoded range response.
 #[derive(Debug, Default)]
 pub struct Encoded {
-    /// What is this answer's own.
+    /// Leading chunks that belong to this response only.
     pub own: Vec<Vec<u8>>,
-    /// What follows, and others get too.
+    /// The remaining chunks, shared with other responses.
     pub shared: Option<Arc<Shared>>,
 }
 
@@ -113,7 +113,7 @@ impl From<Vec<Vec<u8>>> for Encoded {
 }
 
 impl Encoded {
-    /// With what follows its own first bytes. What is short is copied, so that it goes out in one piece.
+    /// Joins a header and a shared body. A short body is copied, so that the response is sent as one chunk.
     #[must_use]
     pub fn joined(mut first: Vec<u8>, shared: Arc<Shared>) -> Self {
         if let [piece] = shared.pieces()
@@ -125,14 +125,14 @@ impl Encoded {
         Self { own: vec![first], shared: Some(shared) }
     }
 
-    /// Its bytes, with the room before them.
+    /// Total length, including the reserved prefix.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let shared = self.shared.as_ref().map_or(0, |shared| shared.pieces().iter().map(Bytes::len).sum());
         self.own.iter().map(Vec::len).sum::<usize>() + shared
     }
 
-    /// All of it in one.
+    /// Concatenates all chunks.
     #[cfg(test)]
     pub fn concat(&self) -> Vec<u8> {
         let shared = self.shared.iter().flat_map(|shared| shared.pieces()).map(AsRef::as_ref);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_an_answer_finds_all_that_was_written_before() {
+    fn shared_response_includes_all_earlier_writes() {
         let mut real = Real::new();
         for key in ["b", "c", "d"] {
             put(&mut real, key, 1000);

@@ -35,26 +35,26 @@ use crate::watch::parking::Parking;
 use crate::watch::resume::{self, ResumeMode};
 use crate::watch::{Batch, History, Lost};
 
-/// How long a thread waits for entries that are being applied before its other tasks move away.
+/// How long a thread waits for the apply lock before handing its other tasks to another worker.
 const PATIENCE: Duration = Duration::from_millis(5);
 
-/// The times of a [`Lease`], without its keys.
+/// The TTLs and grant index of a [`Lease`], without its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTerms {
-    /// Granted seconds.
+    /// Granted TTL in seconds.
     pub ttl: i64,
-    /// Seconds that were left when last noted; zero is all of them.
+    /// Remaining TTL in seconds at the last checkpoint; zero means the full TTL.
     pub remaining: i64,
-    /// The entry that granted it.
+    /// Log index of the grant.
     pub granted: u64,
 }
 
-/// Who answers: goes into every response's header.
+/// The IDs included in every response header.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// The cluster.
+    /// ID of the cluster.
     pub cluster_id: u64,
-    /// This member.
+    /// ID of this member.
     pub member_id: u64,
 }
 
@@ -65,42 +65,42 @@ pub struct State {
     budget: Arc<Budget>,
     /// Replaced as a whole when a snapshot is installed.
     database: RwLock<Arc<Database>>,
-    /// Held by whoever applies, for as long as that takes.
+    /// Write-locked for the whole duration of an apply.
     pub(super) memory: RwLock<Memory>,
-    /// What each call asks for; never held for longer than a look.
+    /// Metadata needed by every request; only locked briefly.
     pub(super) known: RwLock<Known>,
     recent: RwLock<Recent>,
-    /// Watches that wait for their keys.
+    /// Watches waiting for a write to their keys.
     pub(crate) parking: Arc<Parking>,
-    /// Long answers that several get.
+    /// Large range responses shared between clients.
     pub(super) answers: Answers,
     revision: watch::Sender<i64>,
     applied: watch::Sender<u64>,
-    /// The last revision that those who follow were woken for.
+    /// The last revision that subscribers were notified of.
     announced: AtomicI64,
     term: AtomicU64,
-    /// What stands for users.
+    /// Issues and validates auth tokens.
     tokens: Arc<Tokens>,
-    /// What was told of history, or could not be told any more.
+    /// Cached history hashes, including those that cannot be recomputed after a compaction.
     pub(crate) hashes: Hashes,
-    /// One cleaner at a time.
+    /// Serializes physical compactions.
     cleaning: Mutex<()>,
-    /// What was done to keys since the start.
+    /// Key change metrics since startup.
     changes: Changes,
-    /// Cancelled once this member has to end.
+    /// Cancelled on a fatal error.
     failed: CancellationToken,
 }
 
-/// What a read begins with, as it belongs together.
+/// A consistent view of the database and its revisions at the start of a read.
 pub(super) struct Present {
     pub(super) database: Arc<Database>,
     /// The last revision.
     pub(super) revision: i64,
-    /// The compacted one, which is never newer.
+    /// The compacted revision; never greater than `revision`.
     pub(super) compacted: i64,
 }
 
-/// The part of what is kept in memory that calls look at, as of the last applied run of entries.
+/// A copy of the parts of `Memory` that requests need, as of the last applied batch of entries.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) compacted: i64,
@@ -124,13 +124,14 @@ impl Known {
 }
 
 impl State {
-    /// Opens the state below a directory.
+    /// Opens or creates the state under `root`.
     pub fn open(root: &Path, identity: Identity, budget: Arc<Budget>, tokens: Arc<Tokens>) -> Result<Self, StateError> {
         crate::directory::make(root)?;
         let name = directories::current(root)?;
         directories::remove_others(root, &name)?;
         let database = Database::open(&root.join(&name), &budget)?;
-        // RocksDB syncs its own folder, not that the folder is there: a power cut would take a new one with all that was flushed.
+        // RocksDB syncs its own directory but not the parent, so a power loss could drop a new directory with all its flushed
+        // data.
         std::fs::File::open(root)?.sync_all()?;
         let memory = database.load()?;
         let applied = memory.applied.map_or(0, |applied| applied.index);
@@ -156,13 +157,13 @@ impl State {
         })
     }
 
-    /// Cancelled once this member has to end: what is stored is no longer what was written, or consensus has ended.
+    /// Cancelled on a fatal error: the stored data is corrupt, or consensus has stopped.
     #[must_use]
     pub fn failed(&self) -> &CancellationToken {
         &self.failed
     }
 
-    /// What a client hears when something cannot be read. Where that is damage the member ends: others have the truth.
+    /// Converts a read failure to a client error. Corruption also stops this member; the others have intact copies.
     pub(crate) fn unreadable(&self, error: &StateError) -> Error {
         let why = std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
         if error.is_damage() {
@@ -174,14 +175,14 @@ impl State {
         Error::Internal(why)
     }
 
-    /// Applies entries; returns the results and whether something was compacted. Whoever follows changes hears of them with
+    /// Applies entries; returns the results and whether they included a compaction. Subscribers are not notified until
     /// [`Self::announce`].
     pub fn apply(&self, entries: Vec<Entry>) -> Result<(Vec<Decided>, bool), StateError> {
         let database = self.database();
         let (applied, revision, index, known) = {
             let mut memory = self.memory.write();
             let applied = apply::apply(&database, &mut memory, &self.recent.read(), entries)?;
-            // Before anybody hears that it is applied. Held until the revision is the new one too: reads look at both.
+            // Update before the apply becomes visible. Hold the lock until the revision is updated too, because reads use both.
             let known = applied.described.then(|| {
                 let mut known = self.known.write();
                 *known = Known::of(&memory, self.identity.member_id);
@@ -197,7 +198,7 @@ impl State {
         }
         self.count(&applied.changes);
         let changes: Vec<_> = applied.changes.into_iter().map(Arc::new).collect();
-        // Who is parked from now on finds there what he was not told.
+        // Extend recent history first: a watch that parks after the notification below finds these changes there.
         self.recent.write().extend(changes.iter().cloned());
         self.parking.tell(changes.iter().map(|change| (change.revision, history::keys_of(change).map(|kv| &kv.key))), revision);
         self.revision.send_if_modified(|current| {
@@ -212,8 +213,8 @@ impl State {
         Ok((applied.decided, applied.compacted))
     }
 
-    /// Wakes whoever waits for what was applied. Those whose writes these were come first: they are fewer, and what they have
-    /// to do is shorter.
+    /// Wakes the tasks waiting for applied changes. Called after the writers have received their results, because they are fewer
+    /// and have less work to do.
     pub fn announce(&self) {
         self.revision.send_if_modified(|revision| self.announced.swap(*revision, Ordering::Relaxed) != *revision);
         self.parking.announce();
@@ -235,7 +236,7 @@ impl State {
         self.changes.deletes.inc_by(deletes);
     }
 
-    /// A single key as a read at a revision finds it, if it changed lately and not since.
+    /// Returns a key's latest version if it is in recent history and not newer than `revision`.
     pub(super) fn lately(&self, key: &Bytes, revision: i64) -> Option<Option<KeyValue>> {
         self.recent.read().newest(key, revision)
     }
@@ -246,14 +247,14 @@ impl State {
         self.database.read().clone()
     }
 
-    /// What a read begins with.
+    /// Takes a consistent view for a read.
     pub(super) fn present(&self) -> Present {
-        // Whoever changes one of them holds this until all have changed.
+        // Writers hold this lock until all three values are consistent.
         let known = self.known.read();
         Present { database: self.database(), revision: self.current_revision(), compacted: known.compacted }
     }
 
-    /// What is kept in memory, between two runs of entries. One that removes many keys takes seconds.
+    /// Read-locks the in-memory state, waiting for any apply in progress. A large deletion can take seconds.
     pub(super) fn memory(&self) -> RwLockReadGuard<'_, Memory> {
         self.memory.try_read_for(PATIENCE).unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
     }
@@ -265,25 +266,25 @@ impl State {
         (memory.applied, memory.membership.clone())
     }
 
-    /// Whose state it is.
+    /// ID of the member that owns this state.
     #[must_use]
     pub fn member_id(&self) -> u64 {
         self.identity.member_id
     }
 
-    /// Of which cluster.
+    /// ID of the member's cluster.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
         self.identity.cluster_id
     }
 
-    /// Follows the applied index.
+    /// Subscribes to the applied index.
     #[must_use]
     pub fn applied_index(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// What was done to keys since the start.
+    /// Key change metrics since startup.
     #[must_use]
     pub fn changes(&self) -> &Changes {
         &self.changes
@@ -301,7 +302,7 @@ impl State {
         self.known.read().compacted
     }
 
-    /// The times of a lease, however many keys it has.
+    /// Returns a lease's TTLs and grant index without copying its keys.
     #[must_use]
     pub fn lease_terms(&self, id: i64) -> Option<LeaseTerms> {
         self.memory().leases.get(&id).map(|&Lease { ttl, remaining, granted, .. }| LeaseTerms { ttl, remaining, granted })
@@ -313,7 +314,7 @@ impl State {
         self.memory().leases.get(&id).cloned()
     }
 
-    /// All leases, each with the entry that granted it, the seconds that were granted, and those that were left when last noted.
+    /// Returns all leases as ((ID, grant index), granted TTL, remaining TTL at the last checkpoint), in seconds.
     #[must_use]
     pub fn leases(&self) -> Vec<((i64, u64), i64, i64)> {
         let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
@@ -344,43 +345,43 @@ impl State {
         self.known.read().auth.clone()
     }
 
-    /// What stands for users.
+    /// The issuer and validator of auth tokens.
     #[must_use]
     pub fn tokens(&self) -> &Tokens {
         &self.tokens
     }
 
-    /// The members that were removed, for ever.
+    /// IDs of permanently removed members.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<u64> {
         self.known.read().removed.clone()
     }
 
-    /// Whether a member was removed, for ever.
+    /// Whether a member was permanently removed.
     #[must_use]
     pub fn is_removed(&self, member: u64) -> bool {
         self.known.read().removed.contains(&member)
     }
 
-    /// Whether the store was restored, and where its revisions go on is not decided yet.
+    /// Whether the store was restored from a snapshot and its first revision has not been set yet.
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.memory().is_restored
     }
 
-    /// Which API all members serve.
+    /// The API version that all members serve.
     #[must_use]
     pub fn cluster_version(&self) -> kontiki_proto::kontiki::store::v1::ClusterVersion {
         self.memory().cluster_version.clone()
     }
 
-    /// What members say about themselves.
+    /// Returns the attributes that a member has published.
     #[must_use]
     pub fn attributes(&self, member: u64) -> Option<kontiki_proto::kontiki::store::v1::Attributes> {
         self.memory().attributes.get(&member).cloned()
     }
 
-    /// Notes the term for headers.
+    /// Sets the Raft term reported in response headers.
     pub fn set_term(&self, term: u64) {
         self.term.store(term, Ordering::Relaxed);
     }
@@ -401,7 +402,7 @@ impl History for State {
         let database = self.database();
         let range = range.clone();
         let read = crate::blocking::run(move || history::read(&database, &range, from, to)).await;
-        // Without an error of the database, the runtime ends.
+        // `Err(None)` means that the runtime is shutting down, not that the database failed.
         let read = read.map_err(|_| None).and_then(|read| read.map_err(Some));
         resume::through_disk(from, read, self.compacted(), |error| error.map_or(Error::Stopped, |error| self.unreadable(&error)))
     }

@@ -145,7 +145,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the model answers, in the shape of the real one's outcome.
+/// Applies an operation to the model and formats the result like the real state machine's outcome.
 fn expected(model: &mut Model, operation: &Operation) -> Result<String, Error> {
     Ok(match operation {
         Operation::Put(request) => format!("{:?}", model.put(request)?),
@@ -154,7 +154,7 @@ fn expected(model: &mut Model, operation: &Operation) -> Result<String, Error> {
         Operation::Compact(request) => format!("{:?}", model.compact(request.revision)?),
         Operation::LeaseGrant(request) => format!("{:?}", model.lease_grant(request.id, request.ttl)?),
         Operation::LeaseRevoke(request) => format!("{:?}", model.lease_revoke(request.id)?),
-        // The model knows keys and leases alone.
+        // The model covers only keys and leases.
         Operation::Attributes(_)
         | Operation::LeaseCheckpoint(_)
         | Operation::Alarm(_)
@@ -175,7 +175,7 @@ fn shown(outcome: Outcome) -> String {
     }
 }
 
-/// A folder in memory where there is one: nothing here depends on the disk.
+/// A temporary directory, on tmpfs if available: these tests do not need a real disk.
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -188,28 +188,28 @@ pub struct Real {
 }
 
 impl Real {
-    /// An empty one.
+    /// Creates an empty state in a temporary directory.
     pub fn new() -> Self {
         let mut real = Self { folder: folder(), state: None, index: 0 };
         real.open();
         real
     }
 
-    /// The folders below its own.
+    /// Lists the subdirectories of the state's root.
     pub fn folders(&self) -> Vec<std::path::PathBuf> {
         let entries = std::fs::read_dir(self.folder.path()).unwrap().map(|entry| entry.unwrap().path());
         entries.filter(|path| path.is_dir()).collect()
     }
 
     pub fn open(&mut self) -> &State {
-        // One at a time: RocksDB locks its folder.
+        // Close the old state first: RocksDB locks its directory.
         self.state = None;
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(4 << 20));
         self.state.insert(Arc::new(State::open(self.folder.path(), identity, budget, Default::default()).unwrap()))
     }
 
-    /// Goes on with what a snapshot for operators has of the state.
+    /// Writes a backup snapshot and replaces the state with its restored copy.
     fn restore(&mut self) {
         let (file, _) = backup::write(self.state.as_ref().unwrap(), &|| true).unwrap();
         self.state = None;
@@ -267,7 +267,7 @@ fn same_history(real: &State, model: &Model) -> Result<(), TestCaseError> {
     let recent = runtime.block_on(real.events(&all, from, to, false)).unwrap().events;
     let mut stored = super::history::read(&real.database(), &all, from, to).unwrap().events;
     let mut wanted = model.events(&all, from, to);
-    // Previous values at the compacted revision itself may be gone, and what was removed there too.
+    // Previous values, including deleted ones, may be missing at the compacted revision itself.
     let strip = |events: &mut Vec<kontiki_proto::mvccpb::Event>| {
         for event in events {
             event.prev_kv = None;
@@ -286,7 +286,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn rocksdb_answers_like_the_model(
+    fn rocksdb_state_matches_the_model(
         steps in prop::collection::vec(step(), 1..12),
         reads in prop::collection::vec(range(), 4),
     ) {

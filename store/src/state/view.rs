@@ -17,34 +17,34 @@ pub type Overlay = BTreeMap<Bytes, Vec<Pending>>;
 /// A version that is not yet in the database.
 #[derive(Debug)]
 pub struct Pending {
-    /// What it is; `version` 0 is a removal.
+    /// The written key and value; `version` 0 is a tombstone.
     pub kv: KeyValue,
-    /// Which of its revision's changes it is.
+    /// The sub-revision: the index of the change within its revision.
     pub place: usize,
 }
 
-/// What a scan should bring.
+/// Parameters of a range scan.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
     /// The revision to read at.
     pub revision: i64,
     /// How many keys to return; the rest is only counted.
     pub limit: Option<usize>,
-    /// Whether values are of interest.
+    /// Whether to return values as well as keys.
     pub values: bool,
 }
 
-/// Keys found, and how many there are.
+/// The result of a range scan.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// In key order.
+    /// The returned keys, in key order.
     pub kvs: Vec<KeyValue>,
-    /// All keys of the interval, returned or not.
+    /// Number of keys in the range, including those beyond the limit.
     pub count: usize,
 }
 
 impl Found {
-    /// Of one key.
+    /// Builds the result of a single-key lookup.
     #[must_use]
     pub fn of_one(found: Option<KeyValue>, limit: Option<usize>) -> Self {
         let count = usize::from(found.is_some());
@@ -52,9 +52,9 @@ impl Found {
     }
 }
 
-/// Bytes of copies that share an allocation, at least and at most. Whoever keeps one of them keeps them all.
+/// Minimum and maximum size of a shared allocation. Keeping one copy alive pins the whole allocation.
 const COPIES_BYTES: (usize, usize) = (512, 32 * 1024);
-/// Older versions that are stepped over before it pays to jump.
+/// Number of older versions to step over before a seek is cheaper.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// The newest version of a key at a revision, unless it is removed.
@@ -65,7 +65,7 @@ pub fn latest(database: &Database, overlay: &Overlay, key: &Bytes, revision: i64
     }
 }
 
-/// The newest version of a key at a revision that is not yet in the database: `Some(None)` where that is a removal.
+/// Returns a key's newest pending version at `revision`; `Some(None)` is a tombstone.
 #[must_use]
 pub fn pending(overlay: &Overlay, key: &Bytes, revision: i64) -> Option<Option<KeyValue>> {
     let kv = at(overlay.get(key)?, revision)?;
@@ -79,22 +79,23 @@ pub fn owned(key: &Bytes, found: &Version<'_>) -> KeyValue {
     KeyValue { key: key.clone(), create_revision, mod_revision, version, value: Bytes::copy_from_slice(value), lease }
 }
 
-/// Looks for the newest versions of keys, one after the other: what it costs to begin is paid once. It sees the database as
-/// it was when the first key was looked for.
+/// Looks up the newest versions of keys with one reused iterator, to amortize its setup cost. It sees the database as of the
+/// first lookup.
 pub struct Newest<'a> {
     database: &'a Database,
-    /// In what is in memory.
+    /// An iterator restricted to the memtables and the block cache.
     near: Option<DBRawIteratorWithThreadMode<'a, DBWithThreadMode<MultiThreaded>>>,
 }
 
 impl<'a> Newest<'a> {
-    /// Over a database.
+    /// Creates a reader. Its iterator is opened on the first lookup.
     #[must_use]
     pub fn new(database: &'a Database) -> Self {
         Self { database, near: None }
     }
 
-    /// The newest version of a key at a revision. What is in memory is read here; for the disk, other tasks move away.
+    /// Finds the newest version of a key at a revision. Cached data is read inline; a disk read first moves other tasks off the
+    /// thread.
     pub fn find<T>(
         &mut self,
         key: &Bytes,
@@ -114,7 +115,7 @@ impl<'a> Newest<'a> {
     }
 }
 
-/// An iterator that ends with the versions of the key that it was sent to.
+/// Creates a prefix iterator that only yields versions of the key that it seeks to.
 fn versions_of_one(
     database: &Database,
     tier: ReadTier,
@@ -144,7 +145,7 @@ fn newest_within<T>(
     Version::of(key, found, record).map(read).map(Some).ok_or(StateError::Damaged("version"))
 }
 
-/// The live keys of an interval.
+/// Returns the live keys of a range, including pending writes.
 pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
     if range.end == RangeEnd::Single {
         return Ok(Found::of_one(latest(database, overlay, &range.start, wanted.revision)?, wanted.limit));
@@ -153,7 +154,7 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
     if pending.is_empty() {
         return stored(database, range, wanted);
     }
-    // Each of them may remove one of the first keys.
+    // Read extra keys, because each pending write may delete one within the limit.
     let limit = wanted.limit.map(|limit| limit.saturating_add(pending.len()));
     let Found { kvs, mut count } = stored(database, range, Wanted { limit, ..wanted })?;
     let read_to = kvs.last().filter(|_| kvs.len() < count).map(|last| last.key.clone());
@@ -170,7 +171,7 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
     Ok(Found { kvs, count })
 }
 
-/// Of each key of an interval that has one, the newest version at a revision that is not yet in the database; removals too.
+/// Returns the newest pending version at `revision` of each key in the range, including tombstones.
 pub(super) fn pending_within<'a>(overlay: &'a Overlay, range: &KeyRange, revision: i64) -> impl Iterator<Item = &'a KeyValue> {
     let within = overlay.range::<Bytes, _>(&range.start..).take_while(|(key, _)| !range.is_before(key));
     within.filter_map(move |(_, versions)| at(versions, revision))
@@ -180,12 +181,11 @@ fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
     versions.iter().rev().map(|pending| &pending.kv).find(|kv| kv.mod_revision <= revision)
 }
 
-/// Copies of many small things, that share a few allocations: for the keys and values of a long range, one each would cost more
-/// than reading them.
+/// An arena for small copies. In a large range, one allocation per key and value would cost more than reading them.
 #[derive(Default)]
 pub(super) struct Copies {
     room: BytesMut,
-    /// Bytes of the last allocation: the next is twice as large, so that a short range needs little.
+    /// Size of the last allocation. Sizes double, so that a small range allocates little.
     allocated: usize,
 }
 
@@ -200,7 +200,8 @@ impl Copies {
     }
 }
 
-/// Calls something for the first keys of an interval as they are stored, that of a single one too; returns how many there are in all.
+/// Calls `call` for the first `limit` stored keys of a range, which may be a single key. Returns the total number of keys in the
+/// range.
 pub fn visit(
     database: &Database,
     range: &KeyRange,
@@ -229,7 +230,7 @@ fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found
     Ok(Found { kvs, count })
 }
 
-/// As [`each`], and counts: those beyond the limit too.
+/// Like [`each`], but returns the total count, including keys beyond the limit.
 fn page(
     database: &Database,
     range: &KeyRange,
@@ -243,15 +244,15 @@ fn page(
     }
 }
 
-/// How far [`each`] came.
+/// Where [`each`] stopped.
 pub(super) enum Walked {
-    /// To the end, over so many keys.
+    /// At the end of the range, after this many keys.
     All(usize),
-    /// To its limit; this is the next key.
+    /// At the limit; holds the next key.
     Before(Bytes),
 }
 
-/// Calls something for each live key of an interval at a revision, up to a limit: escaped key, its revision, its record.
+/// Calls `call` with the escaped key, revision and record of up to `limit` keys of a range that are live at revision `at`.
 pub(super) fn each(
     database: &Database,
     range: &KeyRange,
@@ -260,7 +261,7 @@ pub(super) fn each(
     mut call: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
 ) -> Result<Walked, StateError> {
     let mut options = ReadOptions::default();
-    // Filters know single keys alone.
+    // Prefix Bloom filters only apply to single-key lookups.
     options.set_total_order_seek(true);
     if let RangeEnd::Before(end) = &range.end {
         if end <= &range.start {
@@ -270,7 +271,7 @@ pub(super) fn each(
     }
     let mut iterator = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
     iterator.seek(keys::escaped_open(&range.start));
-    // The key that was decided last, whose other versions are older; and steps taken over them.
+    // The last key resolved. Its remaining versions are older and are skipped; `steps` counts them.
     let mut decided: Vec<u8> = Vec::new();
     let (mut steps, mut count) = (0, 0);
     while let Some((stored, record)) = iterator.item() {
@@ -312,7 +313,7 @@ fn everything() -> KeyRange {
     KeyRange { start: Bytes::from_static(b"\0"), end: RangeEnd::Unbounded }
 }
 
-/// How much there is of keys, from looking at each version.
+/// Computes the keyspace size by scanning every version.
 pub fn measure(database: &Database) -> Result<Size, StateError> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -334,7 +335,7 @@ pub fn measure(database: &Database) -> Result<Size, StateError> {
     Ok(size)
 }
 
-/// A hash over everything that is readable at a revision.
+/// CRC32 of all live keys and values at a revision.
 pub fn digest(database: &Database, revision: i64) -> Result<u32, StateError> {
     let mut hasher = crc32fast::Hasher::new();
     each(database, &everything(), revision, usize::MAX, |key, found, record| {

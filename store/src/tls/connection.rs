@@ -23,32 +23,32 @@ use super::{ClientFiles, TlsError, TlsFiles, client_config, only_client_config};
 use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
 
-/// Whoever comes has this long to shake hands, as with etcd: where hundreds come at once, the last ones wait for long, and those
-/// that are sent away come again.
+/// TLS handshake timeout for incoming connections, as in etcd. In a burst of hundreds, the last ones wait a long time, and
+/// dropping them would only cause retries.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection that takes longer to open is given up.
+/// Timeout for establishing an outgoing connection.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that a client's stream may have received unread.
+/// HTTP/2 receive window of a client's stream.
 const CLIENT_STREAM_BYTES: u32 = 1 << 20;
-/// The most that HTTP/2 can say of a connection's window.
+/// The largest flow control window that HTTP/2 allows.
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// Connections that wait to be taken.
+/// Capacity of the queue of accepted connections.
 const ACCEPTED_MAX: usize = 64;
 
 /// A stream with or without TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Io for T {}
 
-/// A stream that is about to be.
+/// A future that resolves to a connected stream.
 pub type Dialing = Pin<Box<dyn Future<Output = std::io::Result<Box<dyn Io>>> + Send>>;
 
-/// How a stream to a host and port comes to be.
+/// A transport for outgoing connections.
 pub trait Dial: Send + Sync + 'static {
-    /// Opens one.
+    /// Connects to `host:port`.
     fn dial(&self, host: String, port: u16) -> Dialing;
 }
 
-/// Over TCP, from an address of this machine's if one is given.
+/// Dials over TCP, optionally from a given source address.
 #[derive(Default)]
 struct Tcp(Option<IpAddr>);
 
@@ -88,13 +88,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// In the clear.
+    /// Wraps a plaintext stream.
     #[must_use]
     pub fn clear(io: Box<dyn Io>) -> Self {
         Self { io, peer: None }
     }
 
-    /// The same, from before these bytes were read.
+    /// Pushes back bytes that were already read, so that they are read again.
     #[must_use]
     pub(crate) fn after(self, read: &[u8]) -> Self {
         let (before, peer) = (std::io::Cursor::new(read.to_vec()), self.peer);
@@ -102,7 +102,7 @@ impl Connection {
         Self { io: Box::new(tokio::io::join(before.chain(read), write)), peer }
     }
 
-    /// The common name in the certificate that the other side showed.
+    /// The common name of the client's certificate, on an accepted TLS connection.
     #[must_use]
     pub fn common_name(&self) -> Option<Arc<str>> {
         self.peer.clone()
@@ -146,33 +146,33 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Who comes in, and what is asked of them beside a sound certificate.
+/// A listener's policy for incoming connections, in addition to certificate verification.
 #[derive(Clone, Copy, Debug)]
 pub struct Callers {
-    /// `client` or `peer`: the log says of whom a connection was refused.
+    /// `client` or `peer`, for logging rejected connections.
     pub kind: &'static str,
-    /// Whether they are members, whose end should be noticed soon.
+    /// Whether connections are from members, and need TCP keepalive to detect failures quickly.
     pub are_members: bool,
-    /// Whether a certificate that names addresses or hosts must name where its owner comes from.
+    /// Whether a certificate's IP or DNS SANs, if any, must match the remote address.
     pub from_their_address: bool,
-    /// Whether those that begin without TLS are served where there is TLS.
+    /// Whether a TLS listener also accepts plaintext connections.
     pub may_be_clear: bool,
 }
 
-/// The first byte of whoever wants TLS: a record with a handshake.
+/// The first byte of a TLS connection: the handshake record type.
 const HANDSHAKE: u8 = 0x16;
 
-/// One of them, who has not shown a certificate yet.
+/// The remote end of a connection, before the TLS handshake.
 pub(super) struct Caller {
     pub(super) kind: &'static str,
-    /// For the log.
+    /// Description of the remote end, for logging.
     pub(super) remote: String,
-    /// What the certificate has to name.
+    /// The address that the certificate's SANs must match.
     pub(super) address: Option<IpAddr>,
 }
 
-/// The connections that come in, and the work that accepts them: it holds the socket until `stop`, or until nobody takes them. Each
-/// handshake is a task of its own, so that a slow one holds up nobody.
+/// Returns a channel of incoming connections and the accept loop, which holds the socket until `stop` is cancelled or the
+/// receiver is dropped. Each handshake runs on its own task, so that a slow one does not block the others.
 pub fn accept(
     callers: Callers,
     listener: Listener,
@@ -191,7 +191,7 @@ pub fn accept(
             let (acceptor, sender) = (acceptor.clone(), sender.clone());
             match accepted {
                 Ok(Accepted::Port(stream)) => {
-                    // Without it small answers would wait for the other side's acknowledgement.
+                    // Nagle's algorithm would delay small responses until the previous ACK.
                     drop(stream.set_nodelay(true));
                     if callers.are_members {
                         crate::socket::watch_over(&stream);
@@ -212,7 +212,7 @@ pub fn accept(
                     let caller = Caller { kind: callers.kind, remote: process(&stream), address: None };
                     drop(tokio::spawn(shake_hands(stream, caller, acceptor, sender)));
                 }
-                // Out of descriptors, or gone already: let others finish first.
+                // Out of file descriptors, or the connection was aborted: back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
@@ -220,14 +220,14 @@ pub fn accept(
     (receiver, accepting)
 }
 
-/// Whether the other side begins with a handshake. One that says nothing gets to hear what a handshake says of that.
+/// Whether the connection starts with a TLS handshake. Also true if no data arrives, so that the handshake handles the failure.
 async fn wants_tls(stream: &TcpStream) -> bool {
     let mut first = [0];
     let seen = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await;
     !matches!(seen, Ok(Ok(1))) || first == [HANDSHAKE]
 }
 
-/// Who is at the other end of a socket's file, which has no address.
+/// Describes the remote end of a Unix socket by PID and UID, since it has no address.
 fn process(stream: &UnixStream) -> String {
     let Ok(other) = stream.peer_cred() else { return String::new() };
     let process = other.pid().map_or_else(|| "a process".to_owned(), |process| format!("process {process}"));
@@ -254,7 +254,7 @@ pub(super) async fn shake_hands<S: Io + 'static>(
     drop(sender.send(Ok(connection)).await);
 }
 
-/// Lets the other side say who it is.
+/// Performs the TLS handshake and checks the client certificate against `address`, if set.
 async fn prove<S: Io + 'static>(stream: S, address: Option<IpAddr>, acceptor: TlsAcceptor) -> Result<Connection, String> {
     let stream = acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
@@ -273,34 +273,34 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// With an identity, or in the clear for tests.
+    /// Creates a connector that uses TLS if `files` is set, and plaintext (for tests) otherwise.
     pub fn new(files: Option<&TlsFiles>) -> Result<Self, TlsError> {
         Self::calling_from(files, None)
     }
 
-    /// The same, from one of this machine's addresses.
+    /// Like [`Self::new`], with an optional source address.
     pub fn calling_from(files: Option<&TlsFiles>, address: Option<IpAddr>) -> Result<Self, TlsError> {
         Ok(Self { config: files.map(client_config).transpose()?, dial: Arc::new(Tcp(address)) })
     }
 
-    /// For one who is no member; with TLS.
+    /// Creates a TLS connector for a client that is not a member.
     pub fn client(files: &ClientFiles) -> Result<Self, TlsError> {
         Ok(Self { config: Some(only_client_config(files)?), dial: Arc::new(Tcp::default()) })
     }
 
-    /// In the clear, over streams of the caller's.
+    /// Creates a plaintext connector over a custom transport.
     #[must_use]
     pub fn over(dial: Arc<dyn Dial>) -> Self {
         Self { config: None, dial }
     }
 
-    /// A connection.
+    /// Opens a connection to `url`, with a timeout.
     pub async fn connect(&self, url: &str) -> std::io::Result<Connection> {
         let (endpoint, target) = endpoint(url);
         within_time(open(endpoint.uri().clone(), target, self.clone())).await
     }
 
-    /// A channel to a peer that connects when first used, and again when it broke.
+    /// Returns a gRPC channel to a peer that connects lazily and reconnects after failures.
     #[must_use]
     pub fn channel(&self, url: &str) -> Channel {
         let (endpoint, target) = endpoint(url);
@@ -313,8 +313,8 @@ impl Connector {
             .connect_with_connector_lazy(tower_connector(self.clone(), target))
     }
 
-    /// A channel of a client, who sends no pings: etcd disconnects those who send many. A stream that nobody reads leaves
-    /// room for the others.
+    /// Returns a gRPC channel for a client. It sends no pings, because etcd disconnects clients that send too many. The
+    /// connection window is large enough that an unread stream does not stall the others.
     #[must_use]
     pub fn client_channel(&self, url: &str) -> Channel {
         let (endpoint, target) = endpoint(url);
@@ -329,23 +329,23 @@ fn endpoint(url: &str) -> (Endpoint, Target) {
     let target = Target::of(url);
     let address = match &target {
         Target::Port => url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/'),
-        // What HTTP calls the other side matters to nobody there.
+        // The HTTP authority is irrelevant on a Unix socket.
         Target::File { .. } => "localhost",
     };
-    // The connector does the TLS itself, so the channel must not ask for it.
+    // The connector handles TLS itself, so the channel must use the `http` scheme.
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     (endpoint.unwrap_or_else(|_| Endpoint::from_static("http://0.0.0.0:0")), target)
 }
 
-/// What a channel leads to.
+/// The destination of a channel.
 #[derive(Clone)]
 enum Target {
-    /// The host and port that the request names.
+    /// The TCP host and port in the request's URI.
     Port,
-    /// A socket's file.
+    /// A Unix socket.
     File {
         path: PathBuf,
-        /// The name in the certificate that is expected, if there is TLS.
+        /// The expected server name, if TLS is used.
         host: Option<String>,
     },
 }

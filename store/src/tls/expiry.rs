@@ -4,10 +4,10 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Part of its life in which a certificate should have been renewed.
+/// A certificate is due for renewal in the last 1/`LAST_PART` of its lifetime.
 const LAST_PART: u64 = 10;
 
-/// How old a certificate is.
+/// A certificate's expiry status: valid, due for renewal or expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Age {
     #[default]
@@ -16,7 +16,7 @@ pub(super) enum Age {
     Over,
 }
 
-/// When it comes to that, in seconds since the epoch.
+/// The times at which a certificate is due for renewal and expires, in seconds since the epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Validity {
     late: u64,
@@ -24,7 +24,7 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// One that cannot be read has no end here: others judge it.
+    /// An unparsable certificate is treated as never expiring; validating it is left to the remote side.
     pub(super) fn of(identity: &CertifiedKey) -> Self {
         let parsed = identity.end_entity_cert().ok().and_then(|certificate| X509Certificate::from_der(certificate).ok());
         let seconds = |time: i64| u64::try_from(time).unwrap_or_default();
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_late_in_the_last_tenth_of_its_life() {
+    fn certificate_is_due_for_renewal_in_last_tenth_of_lifetime() {
         let life = Validity::between(1000, 2000);
         let ages = [1000, 1899, 1900, 2000, 2001].map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
         assert_eq!(ages, [Age::Good, Age::Good, Age::Late, Age::Late, Age::Over]);

@@ -36,38 +36,39 @@ use self::verifier::Verifier;
 #[doc(hidden)]
 pub use self::reload::ReloadingCert as Fresh;
 
-/// PEM files of one identity, and whom it trusts.
+/// The PEM files of a TLS identity, and its trust and protocol settings.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
     /// Certificate chain.
     pub cert: PathBuf,
     /// Private key.
     pub key: PathBuf,
-    /// Certificate authorities of the other side. Without them no client is asked for a certificate, and servers are known
-    /// by the authorities that this machine trusts.
+    /// CA bundle for verifying the remote side. Without it, client certificates are not requested, and servers are verified
+    /// against the system trust store.
     pub ca: Option<PathBuf>,
-    /// No server's certificate is checked: traffic is encrypted, nobody is known. For certificates that members make themselves.
+    /// Skips server certificate verification, so traffic is encrypted but not authenticated. For members' self-signed
+    /// certificates.
     pub trusts_anyone: bool,
-    /// Chain and key towards servers, where they are others than towards clients.
+    /// Chain and key for outgoing connections, if they differ from the serving ones.
     pub client: Option<(PathBuf, PathBuf)>,
-    /// Certificates that were revoked.
+    /// Certificate revocation list (CRL) file.
     pub revoked: Option<PathBuf>,
-    /// Common names that a client's certificate may have; none means any.
+    /// Allowed common names of the remote certificate; empty allows any.
     pub common_names: Vec<String>,
-    /// Host names of which a client's certificate must have one; none means any.
+    /// Host names, one of which the remote certificate must match; empty allows any.
     pub host_names: Vec<String>,
-    /// Whether a client's certificate that names addresses or hosts must name where the client comes from.
+    /// Whether a client certificate's IP or DNS SANs, if any, must match the client's address.
     pub from_their_address: bool,
-    /// Names of cipher suites; none means all that are sound.
+    /// Names of the allowed cipher suites; empty means rustls's defaults.
     pub cipher_suites: Vec<String>,
-    /// TLS 1.2 is refused.
+    /// Disables TLS 1.2.
     pub only_tls13: bool,
-    /// TLS 1.3 is refused.
+    /// Disables TLS 1.3.
     pub only_tls12: bool,
 }
 
 impl TlsFiles {
-    /// An identity and the authorities of everyone else.
+    /// Creates a mutual TLS configuration from a certificate, its key and a CA bundle.
     #[must_use]
     pub fn mutual(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Self {
         Self { cert, key, ca: Some(ca), ..Self::default() }
@@ -86,45 +87,45 @@ impl TlsFiles {
             let known = |name: &String| all.iter().find(|suite| names::is_of_suite(name, suite.suite())).copied();
             let wanted = self.cipher_suites.iter().map(|name| known(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
             provider.cipher_suites = wanted.collect::<Result<_, _>>()?;
-            // etcd's list is of TLS 1.2; those of 1.3 cannot be chosen there either.
+            // As in etcd, the list only applies to TLS 1.2; TLS 1.3 suites are not configurable.
             provider.cipher_suites.extend(all.iter().filter(|suite| suite.tls13().is_some()));
         }
         Ok(Arc::new(provider))
     }
 }
 
-/// PEM files of one who is only a client.
+/// TLS settings of a client that is not a member.
 #[derive(Clone, Debug, Default)]
 pub struct ClientFiles {
-    /// Certificate authorities of the servers; without them, those that this machine trusts.
+    /// CA bundle for verifying servers; defaults to the system trust store.
     pub ca: Option<PathBuf>,
-    /// Certificate chain and private key, if the servers want to know who comes.
+    /// Certificate chain and private key for client authentication.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// No server's certificate is checked.
+    /// Skips server certificate verification.
     pub trusts_anyone: bool,
 }
 
-/// Why an identity cannot be used.
+/// An error setting up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read as PEM.
     #[error("cannot read {path}")]
     Pem {
-        /// The file.
+        /// Path of the unreadable file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: rustls_pki_types::pem::Error,
     },
-    /// A cipher suite that is unknown here.
+    /// An unsupported cipher suite name.
     #[error("unexpected TLS cipher suite {0:?}")]
     CipherSuite(String),
-    /// The parts do not fit together.
+    /// rustls rejected the configuration, e.g. a key that does not match its certificate.
     #[error("unusable certificate or key")]
     Rustls(#[from] rustls::Error),
     /// The certificate authorities are unusable.
     #[error("unusable CA certificates")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
-    /// A certificate of one's own cannot be made.
+    /// Generating a self-signed certificate failed.
     #[error("cannot generate a certificate")]
     Make(#[from] rcgen::Error),
     /// A file cannot be read or written.
@@ -137,7 +138,7 @@ fn pem(path: &Path) -> impl Fn(rustls_pki_types::pem::Error) -> TlsError {
     move |source| TlsError::Pem { path: path.clone(), source }
 }
 
-/// The common name in the first certificate of a file, by which members know a user.
+/// Returns the common name of the first certificate in a file, which members use as the user name.
 pub fn common_name(cert: &Path) -> Result<Option<String>, TlsError> {
     Ok(certificates(cert)?.first().and_then(names::common_name))
 }
@@ -153,7 +154,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     CertificateDer::pem_file_iter(path).map_err(pem(path))?.collect::<Result<_, _>>().map_err(pem(path))
 }
 
-/// The authorities in a file, as certificates and as rustls wants them; without one, those that this machine trusts.
+/// Loads a CA bundle as certificates and as a root store. Without a path, the store holds the system's roots.
 fn authorities(path: Option<&Path>) -> Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>), TlsError> {
     let mut roots = RootCertStore::empty();
     let certificates = match path {
@@ -169,7 +170,7 @@ fn authorities(path: Option<&Path>) -> Result<(Vec<CertificateDer<'static>>, Arc
     Ok((certificates, Arc::new(roots)))
 }
 
-/// What a client asks of servers.
+/// Builds the verifier of server certificates.
 fn server_verifier(
     ca: Option<&Path>,
     names: Names,
@@ -185,7 +186,7 @@ fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>
         return Ok(vec![]);
     };
     let content = std::fs::read(path)?;
-    // etcd takes both forms; a list that is not understood must not mean that nothing is revoked.
+    // etcd accepts both DER and PEM. An unparsable CRL must be an error, not an empty list.
     if !content.windows(PEM_BEGIN.len()).any(|part| part == PEM_BEGIN) {
         return Ok(vec![CertificateRevocationListDer::from(content)]);
     }
@@ -193,10 +194,10 @@ fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>
     if lists.is_empty() { Err(pem(path)(rustls_pki_types::pem::Error::NoItemsFound)) } else { Ok(lists) }
 }
 
-/// How every PEM file begins a part.
+/// The start of a PEM block.
 const PEM_BEGIN: &[u8] = b"-----BEGIN";
 
-/// What a server asks of clients, with what is revoked now.
+/// Builds the verifier of client certificates, with the current CRLs.
 fn client_verifier(
     files: &TlsFiles,
     roots: &Arc<RootCertStore>,
@@ -206,7 +207,7 @@ fn client_verifier(
     Ok(builder.with_crls(revoked(files)?).allow_unknown_revocation_status().build()?)
 }
 
-/// What clients, or peers, meet.
+/// Builds the TLS configuration of a client or peer listener.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = files.provider()?;
     let identity = ReloadingCert::new(files.cert.clone(), files.key.clone(), provider.clone())?;
@@ -223,7 +224,7 @@ pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     };
     let mut config = builder.with_cert_resolver(identity);
     if files.revoked.is_some() {
-        // Whoever resumes a session shows no certificate.
+        // A resumed session presents no certificate and would bypass the revocation check.
         config.session_storage = Arc::new(NoServerSessionStorage {});
     }
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -246,7 +247,7 @@ fn client_config(files: &TlsFiles) -> Result<Arc<ClientConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// For one who is only a client.
+/// Builds the TLS configuration of a client that is not a member.
 fn only_client_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = if files.trusts_anyone {

@@ -12,22 +12,23 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::TlsFiles;
 
-/// Whether the flags of Go's programs know a suite by a name.
+/// Whether `name` is Go's name for `suite`, as used in flags.
 #[must_use]
 pub fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
     let own = format!("{suite:?}").replace("TLS13_", "TLS_");
-    // Two of them have a shorter name too.
+    // The two ChaCha20 suites also have an alias without `_SHA256`.
     own == name || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
 }
 
-/// The common name in a certificate's subject. Of several it is the last, as for Go's programs, which may have signed it as that.
+/// The common name in a certificate's subject. If there are several, the last one is used, as a Go program that signed it would
+/// have done.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;
     Some(name.to_owned())
 }
 
-/// A failed handshake in the words of Go's TLS, which people search logs for.
+/// Formats a handshake error like Go's TLS library, because operators search logs for those messages.
 pub(super) fn handshake_error(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(reason)) => format!("client certificate authentication failed: {reason:?}"),
@@ -37,7 +38,7 @@ pub(super) fn handshake_error(error: &std::io::Error) -> String {
     }
 }
 
-/// `BadCertificate` as `bad certificate`.
+/// Converts an alert name such as `BadCertificate` to `bad certificate`.
 fn alert_text(name: &str) -> String {
     let mut text = String::new();
     for (at, character) in name.char_indices() {
@@ -49,7 +50,7 @@ fn alert_text(name: &str) -> String {
     text
 }
 
-/// What a certificate says of where its owner is.
+/// A certificate's IP and DNS subject alternative names (SANs).
 #[derive(Debug, Default)]
 pub(super) struct Bearer {
     addresses: Vec<IpAddr>,
@@ -71,8 +72,8 @@ impl Bearer {
         bearer
     }
 
-    /// Whether the owner may come from an address. Without names it may come from anywhere; so may one with a wildcard, for
-    /// whose sake etcd asks DNS for the names of the address.
+    /// Checks the remote address against the SANs. Any address is accepted if there are no SANs, or if one is a wildcard (for
+    /// which etcd does a reverse DNS lookup).
     pub(super) async fn may_come_from(&self, address: IpAddr) -> Result<(), String> {
         let address = address.to_canonical();
         let Self { addresses, hosts } = self;
@@ -102,7 +103,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// The names of which the other side's certificate must have one; where there are none, any will do.
+/// Allowlist of names for the remote certificate; empty allows any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
     common: Vec<String>,
@@ -114,7 +115,7 @@ impl Names {
         Self { common: files.common_names.clone(), hosts: files.host_names.clone() }
     }
 
-    /// Whether a certificate bears one.
+    /// Whether the certificate has an allowed name.
     pub(super) fn allow(&self, certificate: &CertificateDer<'_>) -> bool {
         if !self.common.is_empty() {
             return common_name(certificate).is_some_and(|name| self.common.contains(&name));
@@ -141,7 +142,7 @@ fn host_matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// Trusts whichever server answers, if it has the key of the certificate that it shows.
+/// Returns a verifier that accepts any server certificate, checking only that the server holds its private key.
 #[must_use]
 pub fn anyone(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
     Arc::new(Anyone(provider))
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_that_names_places_is_good_from_there() {
+    async fn remote_address_must_match_certificate_sans() {
         let key = rcgen::KeyPair::generate().unwrap();
         let check = async |names: &[&str], from: &str| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn suites_have_the_names_that_flags_use() {
+    fn cipher_suite_and_alert_names_match_go() {
         let suites = rustls::crypto::ring::default_provider().cipher_suites;
         let count = |name: &str| suites.iter().filter(|suite| is_of_suite(name, suite.suite())).count();
         for wanted in [
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_common_names_the_last_one_counts() {
+    fn last_of_multiple_common_names_is_used() {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, "root");
         params.distinguished_name.push(rcgen::DnType::CustomDnType(vec![2, 5, 4, 3]), "guest");

@@ -16,7 +16,7 @@ use rustls_pki_types::UnixTime;
 use super::expiry::{Age, Validity};
 use super::{TlsError, chain};
 
-/// A chain and its key, as they are in their files at each handshake, for servers and for clients.
+/// A server or client certificate chain and key, whose files are checked for changes at each handshake.
 #[derive(Debug)]
 pub struct ReloadingCert {
     cert: PathBuf,
@@ -27,19 +27,19 @@ pub struct ReloadingCert {
 
 #[derive(Debug)]
 struct Read {
-    /// The files that were read last, whether they were any good or not.
+    /// Stamps of the files at the last load attempt, successful or not.
     files: Option<[Stamp; 2]>,
-    /// The last that were good.
+    /// The last chain and key that loaded successfully.
     identity: Arc<CertifiedKey>,
     life: Validity,
-    /// How old it was at the last handshake.
+    /// Expiry status at the last handshake.
     age: Age,
 }
 
-/// What tells a file from the one that was there before: device, number, length, and when it changed.
+/// File metadata for change detection: device, inode, length and mtime (seconds, nanoseconds).
 pub type Stamp = (u64, u64, u64, i64, i64);
 
-/// Of the file that is there now.
+/// Returns a file's current stamp, or `None` if its metadata is unreadable.
 #[must_use]
 pub fn stamp(path: &Path) -> Option<Stamp> {
     let file = fs::metadata(path).ok()?;
@@ -47,16 +47,17 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
 }
 
 impl ReloadingCert {
-    /// Reads them for the first time; fails where they are no PEM or do not fit together.
+    /// Loads the chain and key. Fails if they are not valid PEM or do not match.
     pub fn new(cert: PathBuf, key: PathBuf, provider: Arc<CryptoProvider>) -> Result<Arc<Self>, TlsError> {
-        // What changes while it is read is read again.
+        // Take the stamps first, so that a change during the read triggers a reload.
         let files = files(&cert, &key);
         let identity = read(&cert, &key, &provider)?;
         let read = Read { files, life: Validity::of(&identity), age: Age::Good, identity };
         Ok(Arc::new(Self { cert, key, provider, read: Mutex::new(read) }))
     }
 
-    /// What is in the files now. While they do not fit together, as between the writing of one and of the other, what was there before.
+    /// Returns the current chain and key, reloading them if the files changed. Keeps the previous pair if they do not match, e.g.
+    /// when only one file has been updated so far.
     #[must_use]
     pub fn now(&self) -> Arc<CertifiedKey> {
         let files = files(&self.cert, &self.key);

@@ -9,7 +9,7 @@ use rustls::{Error, RootCertStore};
 
 use super::{Stamp, TlsFiles, client_verifier, stamp};
 
-/// What verifies clients by the lists that are in their file.
+/// Provides a client certificate verifier that tracks the CRL file.
 #[derive(Debug)]
 pub(super) struct Revocation {
     files: TlsFiles,
@@ -18,16 +18,17 @@ pub(super) struct Revocation {
     read: Mutex<Option<Read>>,
 }
 
-/// The file that was read last, and what was made of it.
+/// The stamp of the last loaded file, and the verifier built from it.
 type Read = (Stamp, Arc<dyn ClientCertVerifier>);
 
 impl Revocation {
-    /// None where no such file is named.
+    /// Returns `None` if no CRL file is configured.
     pub(super) fn of(files: &TlsFiles, roots: Arc<RootCertStore>, provider: Arc<CryptoProvider>) -> Option<Self> {
         files.revoked.is_some().then(|| Self { files: files.clone(), roots, provider, read: Mutex::new(None) })
     }
 
-    /// By what is in the file now. While that cannot be read nobody is let in: anybody may be named there.
+    /// Returns a verifier for the current CRL file. Fails closed while the file is unreadable, because any certificate could be
+    /// revoked.
     pub(super) fn now(&self) -> Result<Arc<dyn ClientCertVerifier>, Error> {
         let file = self.files.revoked.as_deref().and_then(stamp);
         let mut last = self.read.lock();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::{TlsError, TlsFiles};
 
-/// The certificate in a folder, made for these hosts if there is none yet.
+/// Returns the certificate stored in `folder`, generating one for `hosts` if none exists.
 pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, TlsError> {
     let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
     let files = TlsFiles { cert: cert.clone(), key: key.clone(), trusts_anyone: true, ..TlsFiles::default() };
@@ -20,7 +20,7 @@ pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, Tls
     params.distinguished_name.push(rcgen::DnType::OrganizationName, "etcd");
     let today = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC).date();
     let (month, day) = (today.month().unsigned_abs(), today.day().unsigned_abs());
-    // The 29th of February would not be there in other years.
+    // Clamp the day: February 29 may not exist in the expiry year.
     params.not_before = rcgen::date_time_ymd(i32::from(today.year()), month, day.min(28));
     params.not_after = rcgen::date_time_ymd(i32::from(today.year()).saturating_add_unsigned(years), month, day.min(28));
     let certificate = params.self_signed(&pair)?;

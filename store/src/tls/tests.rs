@@ -11,7 +11,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::connection::{Caller, shake_hands};
 use super::{TlsFiles, client_config, revoked, server_config};
 
-/// A certificate for `localhost` that is its own authority, as `openssl req -x509` makes one.
+/// A self-signed CA certificate for `localhost`, like those from `openssl req -x509`.
 fn own_authority() -> (rcgen::KeyPair, rcgen::Certificate) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -20,7 +20,7 @@ fn own_authority() -> (rcgen::KeyPair, rcgen::Certificate) {
     (key, certificate)
 }
 
-/// Puts a file in the place of another, as those do who renew certificates.
+/// Replaces a file atomically, as certificate rotation tools do.
 fn replace(path: &Path, content: &str) {
     let new = path.with_extension("new");
     std::fs::write(&new, content).unwrap();
@@ -36,7 +36,7 @@ fn files(folder: &Path) -> TlsFiles {
     files
 }
 
-/// The certificate that the server shows to a client who comes for the first time, if both sides are content.
+/// Performs a full handshake and returns the server's certificate if both sides succeed.
 async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str) -> Option<CertificateDer<'static>> {
     let (here, there) = tokio::io::duplex(1 << 16);
     let connector = TlsConnector::from(client_config(client).unwrap());
@@ -47,7 +47,7 @@ async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str
 }
 
 #[tokio::test]
-async fn a_certificate_may_be_its_own_authority() {
+async fn trusted_self_signed_ca_is_accepted_as_leaf() {
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (ours, theirs) = (files(folder.path()), files(other.path()));
     let server = server_config(&ours).unwrap();
@@ -59,7 +59,7 @@ async fn a_certificate_may_be_its_own_authority() {
 }
 
 #[tokio::test]
-async fn only_certain_names_are_taken_from_either_side() {
+async fn host_name_allowlist_applies_to_clients_and_servers() {
     let folder = tempfile::tempdir().unwrap();
     let any = files(folder.path());
     let only = |name: &str| TlsFiles { host_names: vec![name.to_owned()], ..any.clone() };
@@ -73,7 +73,7 @@ async fn only_certain_names_are_taken_from_either_side() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_was_renewed_is_shown_at_the_next_handshake() {
+async fn renewed_certificate_is_presented_at_next_handshake() {
     let folder = tempfile::tempdir().unwrap();
     let files = TlsFiles { ca: None, trusts_anyone: true, ..files(folder.path()) };
     let server = server_config(&files).unwrap();
@@ -88,7 +88,7 @@ async fn a_certificate_that_was_renewed_is_shown_at_the_next_handshake() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_comes_has_ten_seconds_to_shake_hands() {
+async fn handshake_times_out_after_ten_seconds() {
     let folder = tempfile::tempdir().unwrap();
     let acceptor = TlsAcceptor::from(server_config(&files(folder.path())).unwrap());
     let (silent, there) = tokio::io::duplex(64);
@@ -101,7 +101,7 @@ async fn whoever_comes_has_ten_seconds_to_shake_hands() {
     drop(silent);
 }
 
-/// A list by which the certificates of these numbers are revoked.
+/// Builds a CRL that revokes these serial numbers.
 fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen::CertificateRevocationList {
     let entry = |number: &u64| rcgen::RevokedCertParams {
         serial_number: (*number).into(),
@@ -121,7 +121,7 @@ fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen
 }
 
 #[tokio::test]
-async fn a_certificate_that_was_revoked_is_refused_at_the_next_handshake() {
+async fn revoked_certificate_is_rejected_at_next_handshake() {
     let folder = tempfile::tempdir().unwrap();
     let (authority_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
     let mut authority = rcgen::CertificateParams::default();
@@ -132,7 +132,7 @@ async fn a_certificate_that_was_revoked_is_refused_at_the_next_handshake() {
     let mut own = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     own.serial_number = Some(7_u64.into());
     let list = folder.path().join("crl.pem");
-    // With the older version a session can be resumed as soon as hands are shaken.
+    // With TLS 1.2, a session is resumable as soon as the handshake completes.
     let files = TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(folder.path()) };
     replace(&files.cert, &own.signed_by(&key, &issuer).unwrap().pem());
     replace(&files.key, &key.serialize_pem());
@@ -156,7 +156,7 @@ async fn a_certificate_that_was_revoked_is_refused_at_the_next_handshake() {
 }
 
 #[test]
-fn lists_of_revoked_certificates_come_in_both_forms() {
+fn crl_is_accepted_as_pem_or_der() {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -17,13 +17,13 @@ use x509_parser::time::ASN1Time;
 use super::names::Names;
 use super::revocation::Revocation;
 
-/// Verifies as another one does, takes authorities themselves too, and looks at names.
+/// Wraps a verifier to also accept trusted CA certificates as leaves and to enforce the name allowlist.
 #[derive(Debug)]
 pub(super) struct Verifier<V: ?Sized> {
     authorities: Vec<CertificateDer<'static>>,
     names: Names,
     inner: Arc<V>,
-    /// Verifies clients in its place, where certificates are revoked.
+    /// Replaces `inner` for client certificates if a CRL is configured.
     revocation: Option<Revocation>,
 }
 
@@ -37,14 +37,15 @@ impl<V: ?Sized> Verifier<V> {
         Arc::new(Self { authorities, names, inner, revocation })
     }
 
-    /// Whether a refused certificate is an authority that is valid now. webpki has no error of its own for that.
+    /// Whether a rejected certificate is a trusted CA within its validity period. webpki's rejection has no dedicated error
+    /// variant.
     fn takes(&self, refusal: &Error, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         matches!(refusal, Error::InvalidCertificate(CertificateError::Other(_)))
             && self.authorities.contains(certificate)
             && is_valid(certificate, now).unwrap_or(false)
     }
 
-    /// Go's TLS answers with the same alert: bad certificate.
+    /// Enforces the name allowlist, with the same alert as Go's TLS: bad certificate.
     fn check_names(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let refusal = || Error::InvalidCertificate(CertificateError::NotValidForName);
         self.names.allow(certificate).then_some(()).ok_or_else(refusal)

@@ -25,39 +25,38 @@ use crate::error::Error;
 use crate::limits::WATCH_QUEUE_MAX;
 use crate::mvcc::range::KeyRange;
 
-/// A piece of history.
+/// The events of a contiguous range of revisions.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// The events of the wanted keys, in order, with their previous values.
+    /// The events of the watched keys, in order, with their previous values.
     pub events: Vec<Event>,
     /// The first revision that the batch does not cover.
     pub next: i64,
 }
 
-/// Why a watch cannot go on.
+/// The reason that a watch cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lost {
-    /// History before this revision is gone, and the watch is not past it.
+    /// The watch needs history before this compacted revision.
     Compacted(i64),
-    /// History is there, and cannot be read.
+    /// The history exists but cannot be read.
     Unreadable(Error),
 }
 
-/// Where watches read from.
+/// The event source of watches.
 #[async_trait]
 pub trait History: Send + Sync + 'static {
-    /// The last revision that may be read; changes wake the watches.
+    /// Subscribes to the latest readable revision; changes wake the watches.
     fn revision(&self) -> watch::Receiver<i64>;
-    /// Events of `range` from revision `from` on up to at most `to`; whole revisions only, at least
-    /// one. Whoever `follows` has read everything before `from` as it came, and gets what is still in memory though it was
-    /// compacted meanwhile.
+    /// Returns the events of `range` from revision `from` up to at most `to`, covering one or more whole revisions. If `follows`
+    /// is set, the watch is live and also gets compacted events that are still in memory.
     async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost>;
-    /// Where watches wait for their keys; without it each looks at every revision.
+    /// The registry of parked watches. Without one, every watch wakes on every revision.
     fn parking(&self) -> Option<Arc<Parking>> {
         None
     }
 
-    /// Whether nothing of an interval has changed after one revision and up to another, as far as that is known at once.
+    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if that cannot be determined cheaply.
     fn is_unchanged(&self, _range: &KeyRange, after: i64, to: i64) -> bool {
         after >= to
     }
@@ -66,7 +65,7 @@ pub trait History: Send + Sync + 'static {
     fn header(&self, revision: i64) -> ResponseHeader;
 }
 
-/// Lets a watch run. Nothing is read before there is room for it.
+/// Spawns a watch's task. It reads events only when the returned channel has capacity.
 pub fn start(mut watch: Watch) -> mpsc::Receiver<WatchResponse> {
     let (sender, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
     tokio::spawn(async move {
@@ -91,27 +90,27 @@ pub fn start(mut watch: Watch) -> mpsc::Receiver<WatchResponse> {
 }
 
 impl Position {
-    /// Parks the watch that is here, if it has heard all that there is for it.
+    /// Parks the watch at this position if it has no unread events.
     ///
     /// # Errors
-    /// It has to read on: it comes back.
+    /// Returns `watch` if it must continue reading.
     pub fn park<T>(&self, history: &dyn History, parked: &mut Parked<T>, id: i64, watch: T) -> Result<(), T> {
         parked
             .park(id, self.range.clone(), watch, |range, last| self.follows() && history.is_unchanged(range, self.next - 1, last))
     }
 
-    /// Reads on, as far as `current`: wanted events, if there are any.
+    /// Reads the next batch, up to revision `current`, and returns the matching events.
     pub async fn read(&mut self, history: &dyn History, current: i64) -> Result<Vec<Event>, Lost> {
         let batch = history.events(&self.range, self.next, current, self.follows()).await?;
         Ok(self.advance(batch, current))
     }
 }
 
-/// The last response of a watch.
+/// Builds the final response of a watch that cannot continue.
 #[must_use]
 pub fn end(history: &dyn History, watch_id: i64, lost: Lost, current: i64) -> WatchResponse {
     let (compact_revision, cancel_reason) = match lost {
-        // Clients know it by the revision alone, and some of them take a reason for another error.
+        // Clients detect compaction by the revision alone, and some treat a cancel reason as a different error.
         Lost::Compacted(revision) => (revision, String::new()),
         Lost::Unreadable(error) => (0, error.to_string()),
     };
@@ -125,20 +124,20 @@ pub fn end(history: &dyn History, watch_id: i64, lost: Lost, current: i64) -> Wa
     }
 }
 
-/// One watch by itself.
+/// A standalone watch.
 pub struct Watch {
     history: Arc<dyn History>,
     watch_id: i64,
-    /// It wants to know how far it has come, where there are no events too.
+    /// Whether to report progress even when there are no events.
     progress_notify: bool,
     position: Position,
     revision: watch::Receiver<i64>,
-    /// Where it waits, unless it wants to hear of every revision.
+    /// `None` if the watch wakes on every revision instead of parking.
     parked: Option<Parked<()>>,
 }
 
 impl Watch {
-    /// One that begins where it was asked to.
+    /// Creates a watch at the requested start revision.
     pub fn new(history: Arc<dyn History>, request: &WatchCreateRequest) -> Self {
         let mut revision = history.revision();
         let position = Position::new(request, *revision.borrow_and_update());
@@ -147,9 +146,9 @@ impl Watch {
         Self { history, watch_id, progress_notify, position, revision, parked }
     }
 
-    /// Waits until there is something to read; tells whether there ever will be.
+    /// Waits until there is a revision to read. Returns false if the history has been closed.
     pub async fn ready(&mut self) -> bool {
-        // It is parked still where the last wait was given up.
+        // The watch is still parked if the previous call was cancelled.
         if let Some(parked) = &mut self.parked
             && (parked.count() > 0 || self.position.park(self.history.as_ref(), parked, self.watch_id, ()).is_ok())
         {
@@ -161,8 +160,8 @@ impl Watch {
         self.revision.wait_for(|current| !self.position.is_ahead(*current)).await.is_ok()
     }
 
-    /// Reads on, once it is ready. If there is anything to say it is in the response; after one that is canceled comes
-    /// nothing more.
+    /// Reads the next batch once the watch is ready. Returns `None` if there is nothing to send. A response with `canceled` set
+    /// is the last.
     pub async fn read(&mut self) -> Option<WatchResponse> {
         let current = *self.revision.borrow_and_update();
         let events = match self.position.read(self.history.as_ref(), current).await {

@@ -17,15 +17,15 @@ use crate::mvcc::range::KeyRange;
 pub struct Parking(Mutex<Inner>);
 
 struct Inner {
-    /// The last revision that was told.
+    /// The last recorded revision.
     revision: i64,
-    /// Each by its stream and its name there.
+    /// Parked watches as (stream, watch ID), by key range.
     watches: Ranges<(Arc<Woken>, i64)>,
-    /// Streams that have not heard yet that some of theirs were woken.
+    /// Streams with woken watches that have not been notified yet.
     unaware: Vec<Arc<Woken>>,
 }
 
-/// The watches of a stream that have to read on: name, and the revision at which there may be something for it.
+/// A stream's woken watches, as (watch ID, first revision that may have events).
 #[derive(Default)]
 struct Woken {
     watches: Mutex<Vec<(i64, i64)>>,
@@ -42,7 +42,7 @@ impl Inner {
         }
     }
 
-    /// Goes on to a revision. Where some before it were not told anything may have happened.
+    /// Advances to `revision`. If that skips unrecorded revisions, wakes all watches, since any key may have changed.
     fn pass_to(&mut self, revision: i64) {
         if revision != self.revision {
             let all = self.watches.take_all();
@@ -53,13 +53,13 @@ impl Inner {
 }
 
 impl Parking {
-    /// Nobody is parked, and this is the last revision.
+    /// Creates an empty registry at the store's current revision.
     #[must_use]
     pub fn new(revision: i64) -> Self {
         Self(Mutex::new(Inner { revision, watches: Ranges::default(), unaware: Vec::new() }))
     }
 
-    /// Tells which keys revisions have changed, and which is the last one then; before anybody may read that one.
+    /// Records the keys changed by each revision and advances to `last`. Must be called before `last` becomes readable.
     pub fn tell<'a>(&self, changes: impl IntoIterator<Item = (i64, impl IntoIterator<Item = &'a Bytes>)>, last: i64) {
         let mut inner = self.0.lock();
         for (revision, keys) in changes {
@@ -76,19 +76,19 @@ impl Parking {
         inner.pass_to(last);
     }
 
-    /// The state is another one, of this revision: every watch has to look for itself.
+    /// Advances to `revision` after the state was replaced, waking all watches to read the skipped history.
     pub fn skip_to(&self, revision: i64) {
         self.0.lock().pass_to(revision);
     }
 
-    /// Lets streams know of what was told.
+    /// Notifies the streams whose watches were woken.
     pub fn announce(&self) {
         let unaware = std::mem::take(&mut self.0.lock().unaware);
         unaware.iter().for_each(|woken| woken.told.notify_one());
     }
 }
 
-/// The parked watches of one stream by their names, each with whatever the stream knows of it.
+/// One stream's parked watches by watch ID, each with stream-defined state `T`.
 pub struct Parked<T> {
     parking: Arc<Parking>,
     woken: Arc<Woken>,
@@ -96,16 +96,16 @@ pub struct Parked<T> {
 }
 
 impl<T> Parked<T> {
-    /// None yet.
+    /// Creates an empty set attached to `parking`.
     #[must_use]
     pub fn new(parking: Arc<Parking>) -> Self {
         Self { parking, woken: Arc::default(), watches: BTreeMap::new() }
     }
 
-    /// Parks a watch, if `has_heard_all` says that it has nothing to hear up to the revision that it is given.
+    /// Parks a watch if `has_heard_all` confirms that it has no unread events up to the given revision.
     ///
     /// # Errors
-    /// It may have: it comes back.
+    /// Returns `watch` if it may have unread events.
     pub fn park(
         &mut self,
         id: i64,
@@ -123,40 +123,40 @@ impl<T> Parked<T> {
         Ok(())
     }
 
-    /// Takes a watch out for good.
+    /// Removes a watch and any pending wakeup for it.
     pub fn remove(&mut self, id: i64) -> Option<T> {
         let (place, watch) = self.watches.remove(&id)?;
         self.parking.0.lock().watches.remove(&place);
-        // Another one may get its name.
+        // The ID may be reused by another watch.
         self.woken.watches.lock().retain(|(woken, _)| *woken != id);
         Some(watch)
     }
 
-    /// Waits until some may have been woken.
+    /// Waits until a watch is woken. May return spuriously.
     pub async fn stirred(&self) {
         self.woken.told.notified().await;
     }
 
-    /// Takes out those that were woken, each with the revision before which it has nothing to hear. All that stay have nothing to
-    /// hear up to any revision that could be read before this was called.
+    /// Removes and returns the woken watches, each with the first revision that may have events for it. The remaining watches
+    /// have no events up to any revision that was readable before this call.
     pub fn take_woken(&mut self) -> Vec<(i64, T, i64)> {
         let woken = std::mem::take(&mut *self.woken.watches.lock());
         woken.into_iter().filter_map(|(id, revision)| Some((id, self.watches.remove(&id)?.1, revision))).collect()
     }
 
-    /// Whether there is one of this name.
+    /// Whether a watch with this ID is parked.
     #[must_use]
     pub fn contains(&self, id: i64) -> bool {
         self.watches.contains_key(&id)
     }
 
-    /// How many there are.
+    /// Number of parked watches.
     #[must_use]
     pub fn count(&self) -> usize {
         self.watches.len()
     }
 
-    /// All of them.
+    /// Iterates over the parked watches in ID order.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&i64, &mut T)> {
         self.watches.iter_mut().map(|(id, (_, watch))| (id, watch))
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_wakes_who_wants_it_at_its_revision_and_no_other_stream() {
+    fn write_wakes_only_matching_watches_at_its_revision() {
         let parking = Arc::new(Parking::new(1));
         let (mut one, mut other) = (stream(&parking, &["a", "b"]), stream(&parking, &["c"]));
         tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
@@ -201,12 +201,12 @@ mod tests {
     }
 
     #[test]
-    fn revisions_that_were_not_told_wake_everybody() {
+    fn skipped_revisions_wake_all_watches() {
         let ways: [fn(&Parking); 3] =
             [|parking| parking.skip_to(9), |parking| tell(parking, &[(9, "x")], 9), |parking| tell(parking, &[], 9)];
         for skip in ways {
             let parking = Arc::new(Parking::new(1));
-            // What happens while nobody is parked counts too.
+            // The revision must also advance while no watch is parked.
             tell(&parking, &[(2, "x")], 2);
             let mut parked = stream(&parking, &["a"]);
             tell(&parking, &[(3, "x")], 3);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_gone_leaves_nothing_behind() {
+    fn removed_watches_and_dropped_streams_are_unregistered() {
         let parking = Arc::new(Parking::new(1));
         let mut parked = stream(&parking, &["a", "b", "c"]);
         tell(&parking, &[(2, "a")], 2);

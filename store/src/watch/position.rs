@@ -11,7 +11,7 @@ use super::Batch;
 use crate::fault::{self, InjectedBug};
 use crate::mvcc::range::KeyRange;
 
-/// The keys that a watch wants. Unlike elsewhere, an empty key is the first of all keys.
+/// Returns a watch's key and range end. Unlike in other requests, an empty key means the smallest key.
 #[must_use]
 pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
     let first = bytes::Bytes::from_static(b"\0");
@@ -22,21 +22,21 @@ fn is_left_out(event: &Event) -> bool {
     fault::makes(InjectedBug::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
 }
 
-/// What a watch wants, and how far it has come. Watches of which this is the same read the same.
+/// A watch's selection and progress. Watches with equal positions receive the same events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     pub(super) range: KeyRange,
-    /// Kinds of events that it does not want.
+    /// Event types to filter out.
     filters: Vec<i32>,
     prev_kv: bool,
     /// The first revision that it has not read.
     pub next: i64,
-    /// It has once read everything that there was, or began with what was to come.
+    /// Whether the watch is live: it has caught up once, or started at a future revision.
     follows: bool,
 }
 
 impl Position {
-    /// The beginning of a watch, where the last revision is `current`.
+    /// The initial position of a watch created at store revision `current`.
     #[must_use]
     pub fn new(request: &WatchCreateRequest, current: i64) -> Self {
         let next = if request.start_revision > 0 { request.start_revision } else { current + 1 };
@@ -50,24 +50,24 @@ impl Position {
         }
     }
 
-    /// Whether it has once read all that there was.
+    /// Whether the watch is live, i.e. has caught up at least once.
     #[must_use]
     pub fn follows(&self) -> bool {
         self.follows
     }
 
-    /// Whether what it wants next is yet to come, where the last revision is `current`.
+    /// Whether the next revision to read is later than the store revision `current`.
     #[must_use]
     pub fn is_ahead(&self, current: i64) -> bool {
         self.next > current
     }
 
-    /// Goes on to the revision for which it was woken: there was nothing for it before.
+    /// Skips ahead to the revision that woke the watch; earlier ones have no events for it.
     pub fn wake_at(&mut self, revision: i64) {
         self.next = self.next.max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
     }
 
-    /// Goes on behind a batch that was read for it as far as `current`; returns the events that it wants of it.
+    /// Advances past a batch read at store revision `current`, and returns the events that pass the watch's filters.
     pub fn advance(&mut self, mut batch: Batch, current: i64) -> Vec<Event> {
         batch.events.retain(|event| !is_left_out(event));
         if fault::makes(InjectedBug::RepeatedEvent) && batch.next % 7 == 0 {

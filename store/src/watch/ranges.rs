@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 use crate::mvcc::range::{KeyRange, RangeEnd};
 
-/// Where an interval was put.
+/// Handle for removing an inserted range.
 pub struct Place {
     stem: Bytes,
     number: u64,
 }
 
-/// The intervals.
+/// Key ranges and their values, indexed by stem.
 pub struct Ranges<T> {
     by_stem: BTreeMap<Bytes, BTreeMap<u64, (KeyRange, T)>>,
     count: u64,
@@ -29,12 +29,12 @@ impl<T> Default for Ranges<T> {
 }
 
 impl<T> Ranges<T> {
-    /// Whether there are none.
+    /// Whether the map has no ranges.
     pub fn is_empty(&self) -> bool {
         self.by_stem.is_empty()
     }
 
-    /// Adds one.
+    /// Inserts a range and returns its handle. Duplicates are allowed.
     pub fn insert(&mut self, range: KeyRange, value: T) -> Place {
         self.count += 1;
         let place = Place { stem: stem(&range), number: self.count };
@@ -42,7 +42,7 @@ impl<T> Ranges<T> {
         place
     }
 
-    /// Removes one, if it is still there.
+    /// Removes a range, if it is still present.
     pub fn remove(&mut self, place: &Place) {
         let Some(ranges) = self.by_stem.get_mut(&place.stem) else { return };
         ranges.remove(&place.number);
@@ -51,12 +51,12 @@ impl<T> Ranges<T> {
         }
     }
 
-    /// Removes all; out come their values.
+    /// Removes all ranges and returns their values.
     pub fn take_all(&mut self) -> Vec<T> {
         std::mem::take(&mut self.by_stem).into_values().flat_map(BTreeMap::into_values).map(|(_, value)| value).collect()
     }
 
-    /// Removes those that contain a key; out come their values.
+    /// Removes the ranges that contain `key` and returns their values.
     pub fn take_containing(&mut self, key: &[u8]) -> Vec<T> {
         let (mut taken, mut longest) = (Vec::new(), Some(key));
         while let Some(beginning) = longest {
@@ -64,7 +64,7 @@ impl<T> Ranges<T> {
             let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else { break };
             let common = common_length(stem, key);
             if common < stem.len() {
-                // Whatever stem the key begins with and comes before this one, this one begins with too.
+                // Any smaller stem that is a prefix of the key is also a prefix of this stem.
                 longest = Some(&key[..common]);
                 continue;
             }
@@ -82,7 +82,7 @@ fn common_length(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
-/// What all keys of an interval begin with.
+/// The common prefix of all keys in a range.
 fn stem(range: &KeyRange) -> Bytes {
     let start = &range.start;
     match &range.end {
@@ -90,7 +90,7 @@ fn stem(range: &KeyRange) -> Bytes {
         RangeEnd::Unbounded => Bytes::new(),
         RangeEnd::Before(end) => {
             let common = common_length(start, end);
-            // As clients say "with this prefix": its last byte, one higher.
+            // Clients encode the end of a prefix range as the prefix with its last byte incremented.
             let is_next = start.get(common).and_then(|byte| byte.checked_add(1)).is_some_and(|next| end[common..] == [next]);
             start.slice(..common + usize::from(is_next))
         }
@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_takes_the_intervals_that_contain_it(
+        fn take_containing_removes_exactly_the_matching_ranges(
             intervals in prop::collection::vec((key(), key(), prop::bool::weighted(0.2)), 0..60),
             keys in prop::collection::vec(key(), 0..20),
         ) {

@@ -18,25 +18,25 @@ use crate::error::Error;
 #[doc(hidden)]
 pub use self::ResumeMode as Way;
 
-/// How a watch goes on.
+/// Whether a watch is live or catching up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResumeMode {
-    /// It keeps up: as with etcd, a compaction takes nothing from it.
+    /// The watch has caught up. As in etcd, compaction does not remove its in-memory events.
     Live,
-    /// It began in the past, and has not caught up yet.
+    /// The watch started at a past revision and has not caught up yet.
     History,
 }
 
 impl ResumeMode {
-    /// Of a watch that wants revision `from` next.
+    /// Returns the mode of a watch whose next revision is `from`.
     ///
     /// # Errors
-    /// That is compacted.
+    /// Fails if the watch is not live and `from` is compacted.
     pub fn of(from: i64, follows: bool, compacted: impl FnOnce() -> i64) -> Result<Self, Lost> {
         if follows { Ok(Self::Live) } else { is_there(from, compacted()).map(|()| Self::History) }
     }
 
-    /// What it gets of a batch that was in memory.
+    /// Prepares a batch read from memory: strips pre-compaction values unless the watch is live.
     #[must_use]
     pub fn through_memory(self, batch: Batch, compacted: impl FnOnce() -> i64) -> Batch {
         match self {
@@ -46,10 +46,11 @@ impl ResumeMode {
     }
 }
 
-/// What any watch gets of a read from disk that began at revision `from`, where `compacted` is as it was after that read.
+/// Validates a disk read that started at revision `from`. `compacted` must be sampled after the read.
 ///
 /// # Errors
-/// It was compacted, so that the read may have gaps and its failure means nothing; or else it failed, which `unreadable` is told.
+/// Returns `Lost::Compacted` if `from` is compacted: the read may have gaps, and its error is ignored. Otherwise converts a read
+/// error with `unreadable`.
 pub fn through_disk<E>(
     from: i64,
     read: Result<Batch, E>,
@@ -60,12 +61,12 @@ pub fn through_disk<E>(
     read.map(|batch| without_compacted(batch, compacted)).map_err(|error| Lost::Unreadable(unreadable(error)))
 }
 
-/// Whether history goes back that far.
+/// Fails if `revision` is compacted.
 fn is_there(revision: i64, compacted: i64) -> Result<(), Lost> {
     if revision < compacted { Err(Lost::Compacted(compacted)) } else { Ok(()) }
 }
 
-/// What was before the compacted revision is gone, even while somebody still has it.
+/// Strips previous values from before the compacted revision, even if they are still stored.
 fn without_compacted(mut batch: Batch, compacted: i64) -> Batch {
     let is_oldest = |event: &&mut Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
     batch.events.iter_mut().take_while(is_oldest).for_each(|event| event.prev_kv = None);

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::resume::{ResumeMode, through_disk};
 use super::*;
 
-/// One event a revision; every third is a removal.
+/// One event per revision; every third is a deletion.
 fn batch(revisions: RangeInclusive<i64>) -> Batch {
     let event = |mod_revision| Event {
         r#type: if mod_revision % 3 == 0 { EventType::Delete } else { EventType::Put } as i32,
@@ -19,7 +19,7 @@ fn batch(revisions: RangeInclusive<i64>) -> Batch {
     Batch { next: revisions.end() + 1, events: revisions.map(event).collect() }
 }
 
-/// Their revisions, and whether they have what was before.
+/// Returns each event's revision and whether it has a previous value.
 fn shown(events: &[Event]) -> Vec<(i64, bool)> {
     events.iter().map(|event| (event.kv.as_ref().unwrap().mod_revision, event.prev_kv.is_some())).collect()
 }
@@ -29,7 +29,7 @@ fn begin(start_revision: i64, current: i64) -> Position {
 }
 
 #[test]
-fn a_watch_begins_in_history_or_ahead_and_follows_once_it_has_read_all() {
+fn watch_is_live_if_started_ahead_or_once_caught_up() {
     let standing = |position: &Position, current| (position.next, position.follows(), position.is_ahead(current));
     for (start, expected) in [(0, (6, true, true)), (5, (5, false, false)), (6, (6, true, true)), (9, (9, true, true))] {
         assert_eq!(standing(&begin(start, 5), 5), expected, "from {start}");
@@ -44,7 +44,7 @@ fn a_watch_begins_in_history_or_ahead_and_follows_once_it_has_read_all() {
 }
 
 #[test]
-fn a_watch_that_is_woken_goes_forward_only() {
+fn wakeup_never_rewinds_a_watch() {
     let mut position = begin(9, 5);
     position.wake_at(6);
     assert_eq!(position.next, 9);
@@ -53,7 +53,7 @@ fn a_watch_that_is_woken_goes_forward_only() {
 }
 
 #[test]
-fn a_watch_goes_past_what_it_does_not_want() {
+fn watch_advances_past_filtered_events() {
     for (filters, prev_kv, expected) in [
         (vec![], false, vec![(2, false), (3, false)]),
         (vec![FilterType::Noput as i32], true, vec![(3, true)]),
@@ -65,7 +65,7 @@ fn a_watch_goes_past_what_it_does_not_want() {
 }
 
 #[test]
-fn a_compaction_ends_a_watch_that_is_before_it_unless_that_follows_in_memory() {
+fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
     let (all, oldest, ended) = (Ok(vec![(4, true), (5, true)]), Ok(vec![(4, false), (5, true)]), Err(Lost::Compacted(5)));
     for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
         let memory = |follows| ResumeMode::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
@@ -76,26 +76,26 @@ fn a_compaction_ends_a_watch_that_is_before_it_unless_that_follows_in_memory() {
 }
 
 #[test]
-fn a_watch_that_keeps_up_does_not_ask_what_is_compacted() {
+fn live_watch_does_not_read_compacted_revision() {
     let asked = || -> i64 { panic!("that takes a lock") };
     assert_eq!(ResumeMode::of(4, true, asked).unwrap().through_memory(batch(4..=5), asked).next, 6);
 }
 
 #[test]
-fn a_read_that_fails_counts_as_damage_only_where_nothing_was_compacted_under_it() {
+fn read_failure_is_reported_only_if_revision_is_not_compacted() {
     assert_eq!(through_disk(4, Err(()), 4, |()| Error::Stopped).unwrap_err(), Lost::Unreadable(Error::Stopped));
     assert_eq!(through_disk(4, Err(()), 5, |()| panic!("taken for damage")).unwrap_err(), Lost::Compacted(5));
 }
 
-/// What happens before a watch reads again, and while it does.
+/// The store activity before and during one read of a watch.
 #[derive(Clone, Debug)]
 struct Turn {
     written: i64,
-    /// Revisions that memory holds.
+    /// Number of revisions held in memory.
     kept: i64,
-    /// Revisions that a batch takes.
+    /// Maximum number of revisions per batch.
     room: i64,
-    /// How far behind the last revision somebody compacts while it reads.
+    /// If set, a compaction during the read, this many revisions behind the latest.
     compaction: Option<i64>,
 }
 
@@ -106,7 +106,7 @@ fn turn() -> impl Strategy<Value = Turn> {
 
 proptest! {
     #[test]
-    fn a_watch_hears_each_revision_once_and_in_order_until_a_compaction_overtakes_it(
+    fn watch_receives_each_revision_once_in_order_until_compacted(
         start in 0..12_i64,
         mut compacted in 0..=6_i64,
         turns in prop::collection::vec(turn(), 0..40),
@@ -128,7 +128,7 @@ proptest! {
                 if is_in_memory {
                     return Ok(way.through_memory(batch(from..=to), || compacted));
                 }
-                // The disk lacks what is compacted, and does not say so.
+                // A disk read silently omits compacted revisions.
                 through_disk(from, Ok(batch(from.max(compacted)..=to)), compacted, |error| error)
             });
             let Ok(read) = read else {

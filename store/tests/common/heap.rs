@@ -15,25 +15,25 @@ struct Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         MOST.fetch_max(HELD.fetch_add(layout.size(), Ordering::Relaxed) + layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller promises what the system's allocator demands.
+        // SAFETY: the caller upholds the `GlobalAlloc::alloc` contract, which is all that `System` requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller promises that the block is this heap's, and so the system's.
+        // SAFETY: the caller guarantees that the block came from this allocator, and therefore from `System`.
         unsafe { System.dealloc(block, layout) }
     }
 }
 
-/// Bytes that are held now; [`most`] counts from here.
+/// Returns the bytes currently allocated and resets the peak that [`most`] reports.
 pub fn begin() -> usize {
     let held = HELD.load(Ordering::Relaxed);
     MOST.store(held, Ordering::Relaxed);
     held
 }
 
-/// The most bytes that were held at once.
+/// Peak allocated bytes since the last reset.
 pub fn most() -> usize {
     MOST.load(Ordering::Relaxed)
 }

@@ -10,12 +10,12 @@ use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A member without others, whose files lie in a folder.
+/// Starts a single-member cluster under `folder` and waits until it is ready.
 pub async fn member(folder: &tempfile::TempDir) -> Running {
     member_with(folder, |_| {}).await
 }
 
-/// The same, with other options.
+/// Like `member`, with options modified by `change`.
 pub async fn member_with(folder: &tempfile::TempDir, change: impl FnOnce(&mut Options)) -> Running {
     let ip = own_address();
     let (clients, peers) = (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
@@ -29,12 +29,12 @@ pub async fn member_with(folder: &tempfile::TempDir, change: impl FnOnce(&mut Op
     handle
 }
 
-/// A connection of a client to a member.
+/// Opens a gRPC client channel to a member.
 pub async fn channel(handle: &Running) -> Channel {
     within(Channel::from_shared(format!("http://{}", handle.client_address())).unwrap().connect()).await.unwrap()
 }
 
-/// What must come to an end soon.
+/// Awaits a future; panics after `DEADLINE`.
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.unwrap()
 }

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use kontiki_store::TlsFiles;
 
-/// An identity of the user `root`, good at these hosts, sockets and addresses, for both sides.
+/// Generates a CA and a client and server certificate for the user `root`, valid for these host names, socket names and
+/// addresses.
 pub fn certificates(folder: &Path, names: &[impl ToString]) -> TlsFiles {
     let authority_key = rcgen::KeyPair::generate().unwrap();
     let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();

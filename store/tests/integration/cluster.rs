@@ -15,7 +15,7 @@ use kontiki_store::{Address, ClientFiles, DiscoveryError, Handle, Relay, Remote}
 use crate::members::{Cluster, DEADLINE};
 
 impl Cluster {
-    /// The cluster as somebody on another machine has it.
+    /// Returns a gRPC client for all members.
     fn remote(&self) -> Remote {
         let urls: Vec<_> = self.addresses.iter().map(|(client, _)| format!("https://{client}")).collect();
         let identity = Some((self.tls.cert.clone(), self.tls.key.clone()));
@@ -64,7 +64,7 @@ async fn a_write_on_any_member_is_read_on_every_member() {
     assert_eq!(members.len(), 3);
 }
 
-/// A figure of a member's metrics, by its name and label.
+/// Returns a metric's value by name and labels, or 0 if it is absent.
 fn figure(member: &Handle, name: &str) -> f64 {
     let mut registry = prometheus_client::registry::Registry::default();
     member.register_metrics(&mut registry);
@@ -74,7 +74,7 @@ fn figure(member: &Handle, name: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_count_what_they_say_to_each_other() {
+async fn peer_traffic_is_counted_in_metrics() {
     let cluster = Cluster::start(3).await;
     let value = "v".repeat(10_000);
     let id = |member: usize| format!("{:x}", cluster.member(member).member_id());
@@ -86,7 +86,7 @@ async fn members_count_what_they_say_to_each_other() {
     };
     let counting = async {
         loop {
-            // Another one may lead by now: only leaders have much to say.
+            // The leader may have changed, and only the leader sends large messages.
             let leader = cluster.leader(None).await;
             if (0..3).all(|member| member == leader || is_counted(leader, member)) {
                 return;
@@ -98,7 +98,7 @@ async fn members_count_what_they_say_to_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_and_a_write_go_on_when_the_leader_is_lost() {
+async fn watch_and_writes_survive_leader_loss() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader(None).await;
     let other = (leader + 1) % 3;
@@ -110,7 +110,7 @@ async fn a_watch_and_a_write_go_on_when_the_leader_is_lost() {
     let lost = cluster.member(leader).member_id();
     cluster.stop_member(leader).await;
     for number in 20..40 {
-        // The first of them waits for the next leader instead of failing.
+        // The first write waits for the next leader instead of failing.
         cluster.member(other).put(put(&format!("k{number:02}"), "1")).await.unwrap();
     }
     assert_ne!(cluster.leader(Some(lost)).await, leader);
@@ -126,7 +126,7 @@ async fn a_watch_and_a_write_go_on_when_the_leader_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_hears_a_leader_that_has_lost_its_quorum_knows_of_none() {
+async fn follower_reports_no_leader_when_leader_loses_quorum() {
     let mut cluster = Cluster::start(4).await;
     let leader = cluster.leader(None).await;
     for lost in [1, 2] {
@@ -145,7 +145,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
     cluster.member(leader).put(put("before", "1")).await.unwrap();
     cluster.stop_member(behind).await;
     let applied = cluster.member(leader).status().await.unwrap().raft_applied_index;
-    // One entry each, until the log has moved on beyond what the member has.
+    // Write one entry at a time until the log is purged past the stopped member's position.
     let writing = async {
         let mut number = 0;
         while cluster.member(leader).log_begin().unwrap() <= applied + 1 {
@@ -169,7 +169,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
             && figure(cluster.member(behind), &format!("etcd_network_snapshot_receive_success{{From=\"{from}\"}}")) >= 1.0
             && figure(cluster.member(behind), "etcd_snap_db_fsync_duration_seconds_count") >= 1.0
     };
-    // Whoever sends hears a little later that it has arrived.
+    // The sender records success slightly later.
     let counting = async {
         while !is_counted() {
             tokio::task::yield_now().await;
@@ -180,7 +180,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_a_new_cluster_may_be_late_but_not_lose_its_data() {
+async fn initial_member_may_start_late_but_not_after_data_loss() {
     let mut cluster = Cluster::planned(3);
     cluster.start_member(0).await;
     cluster.start_member(1).await;
@@ -209,7 +209,7 @@ async fn a_member_of_a_new_cluster_may_be_late_but_not_lose_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_member_works_and_comes_back() {
+async fn single_member_keeps_keys_and_leases_across_restart() {
     let mut cluster = Cluster::start(1).await;
     cluster.member(0).put(put("a", "1")).await.unwrap();
     cluster.member(0).lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.unwrap();
@@ -224,7 +224,7 @@ async fn a_single_member_works_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_without_room_says_so_whoever_took_the_write() {
+async fn member_over_quota_raises_alarm_for_write_through_another_member() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop_member(0).await;
     cluster.quota_bytes = 10_000;
@@ -240,12 +240,12 @@ async fn a_member_without_room_says_so_whoever_took_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_waits_for_the_files_of_the_one_before_it() {
+async fn restart_waits_for_previous_member_to_release_its_files() {
     let mut cluster = Cluster::start(1).await;
     cluster.member(0).put(put("a", "1")).await.unwrap();
     let reader = cluster.member(0).clone();
     cluster.stop_member(0).await;
-    // A reader of the stopped member still holds its files, and lets go while the next one starts.
+    // A handle of the stopped member still holds its files, and releases them during the restart.
     let letting_go = std::thread::spawn(move || {
         std::thread::park_timeout(Duration::from_millis(200));
         drop(reader);
@@ -255,7 +255,7 @@ async fn a_member_waits_for_the_files_of_the_one_before_it() {
     assert_eq!(get(cluster.member(0), "a").await.as_deref(), Some("1"));
 }
 
-/// Where a member was, somebody counts who comes.
+/// Counts connection attempts to a stopped member's address.
 async fn count_visits(address: SocketAddr, visits: Arc<AtomicUsize>) {
     let listener = tokio::net::TcpListener::bind(address).await.unwrap();
     while let Ok((visitor, _)) = listener.accept().await {
@@ -265,7 +265,7 @@ async fn count_visits(address: SocketAddr, visits: Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_gone_is_looked_for_now_and_then() {
+async fn reconnects_to_stopped_member_are_rate_limited() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader(None).await;
     let gone = (leader + 1) % 3;
@@ -277,14 +277,15 @@ async fn a_member_that_is_gone_is_looked_for_now_and_then() {
         cluster.member(leader).put(put("k", &number.to_string())).await.unwrap();
     }
     counting.abort();
-    // Heartbeats look ten times a second, and so do streams at most at first. Without a pause there are thousands.
+    // Heartbeats reconnect ten times per second, and streams at most that often. Without backoff there would be thousands of
+    // attempts.
     let visits = visits.load(Ordering::Relaxed);
     let bound = 60 + 40 * usize::try_from(begin.elapsed().as_secs()).unwrap();
     assert!(visits > 0 && visits < bound, "{visits} visits, {bound} are many");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn somebody_on_another_machine_has_the_same_store() {
+async fn remote_client_supports_keys_leases_watches_and_compaction() {
     let cluster = Cluster::start(1).await;
     let remote = cluster.remote();
     let leader = remote.leadership().wait_for(|seen| seen.leader_id.is_some()).await.unwrap().leader_id;
@@ -323,9 +324,9 @@ async fn somebody_on_another_machine_has_the_same_store() {
     assert_eq!((ended.canceled, ended.compact_revision), (true, revision + 1));
 }
 
-/// Only where certificates are demanded so that they do: others have them to be heard at all.
+/// Without that option, a client certificate only admits the connection and identifies no user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_says_who_its_bearer_is_where_that_is_wanted() {
+async fn client_certificate_authenticates_user_only_if_enabled() {
     for certificates_name_users in [false, true] {
         let mut cluster = Cluster { certificates_name_users, ..Cluster::planned(1) };
         cluster.start_member(0).await;
@@ -348,7 +349,7 @@ async fn a_certificate_says_who_its_bearer_is_where_that_is_wanted() {
     }
 }
 
-/// Creates a key, asking again when it is not known whether it was done.
+/// Creates a key, retrying while the outcome is unknown.
 async fn create(remote: &Remote, key: &str) {
     let absent = pb::Compare {
         target: pb::compare::CompareTarget::Version as i32,
@@ -364,14 +365,14 @@ async fn create(remote: &Remote, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn somebody_on_another_machine_goes_on_when_a_member_is_lost() {
+async fn remote_client_fails_over_when_a_member_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let remote = cluster.remote();
     goes_on_when_members_are_lost(&mut cluster, remote).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_address_leads_to_whoever_is_there() {
+async fn relay_fails_over_when_a_member_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let relay = Relay::bind(cluster.remote(), &Address::Port("127.0.0.1:0".to_owned()), None).await.unwrap();
     let url = format!("http://{}", relay.address().unwrap());
@@ -384,7 +385,7 @@ async fn one_address_leads_to_whoever_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_a_new_cluster_meet_in_this_one() {
+async fn discovery_registers_members_up_to_configured_size() {
     let cluster = Cluster::start(1).await;
     let remote = cluster.remote();
     let missing = remote.discover("t", 1, "a=http://a").await.unwrap_err();
@@ -416,7 +417,7 @@ async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
         }
         (seen, ended)
     });
-    // One of them is the one that is asked.
+    // Stop each member in turn, to include the one that the client is using.
     for member in 0..3 {
         create(&remote, &format!("k{member}0")).await;
         cluster.stop_member(member).await;

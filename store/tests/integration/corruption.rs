@@ -18,18 +18,18 @@ use crate::members::Cluster;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const KEYS: usize = 400;
-/// Bits that are flipped in each file, one at a time.
+/// Number of single-bit flips tested per file.
 const FLIPS: usize = 12;
 
 fn options(folder: &Path, ip: std::net::IpAddr) -> Options {
     let mut options = Options::new("alone", folder.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
     options.initial_cluster = vec![("alone".to_owned(), format!("http://{ip}:2380"))];
-    // So that the log cannot make good what the state has lost.
+    // Purge the log early, so that replaying it cannot repair the state.
     (options.flush_entries, options.keep_entries) = (50, 50);
     options
 }
 
-/// What a key holds. Nothing compresses it, so that most of a file is values.
+/// A key's value: incompressible, so that values make up most of each file.
 fn value(number: usize) -> Vec<u8> {
     let mut state = number as u64 + 1;
     let mut next = || {
@@ -47,7 +47,7 @@ fn put(number: usize) -> pb::PutRequest {
     pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
 }
 
-/// Waits until no file below a folder is open: a database closes when its last user lets go of it, and changes files until then.
+/// Waits until no file under a directory is open. A database keeps changing its files until its last reference is dropped.
 async fn closed(folder: &Path) {
     let is_open = || {
         let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
@@ -61,7 +61,7 @@ async fn closed(folder: &Path) {
     tokio::time::timeout(DEADLINE, waiting).await.expect("a member that has ended keeps its files");
 }
 
-/// A copy of a member's data, in the place of the copy before.
+/// Copies a member's data to a sibling directory, replacing the previous copy.
 fn copy_beside(whole: &Path) -> PathBuf {
     let to = whole.with_file_name("damaged");
     if to.exists() {
@@ -83,7 +83,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The files of the state that say something, below the member's folder.
+/// The state's `CURRENT`, `MANIFEST` and SST files, relative to the data directory.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let within =
         |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
@@ -95,14 +95,14 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     all.filter(is_read).map(|file| file.strip_prefix(folder).unwrap().to_owned()).collect()
 }
 
-/// Those of them that hold keys and values.
+/// The state's SST files.
 fn tables(folder: &Path) -> Vec<PathBuf> {
     files(folder).into_iter().filter(|file| file.extension().is_some()).collect()
 }
 
-/// Flips a bit in the middle of the largest table.
+/// Flips a bit in the middle of the largest SST file.
 fn damage_a_value(folder: &Path) {
-    // A member that runs may merge tables meanwhile, and remove them.
+    // A running member may compact and delete SST files concurrently.
     let open = |table: PathBuf| fs::File::options().read(true).write(true).open(folder.join(table)).ok();
     let table = tables(folder).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
     let (middle, mut byte) = (table.metadata().unwrap().len() / 2, [0]);
@@ -110,7 +110,8 @@ fn damage_a_value(folder: &Path) {
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
 
-/// Starts a member on damaged files and asks for every key; tells whether the damage was noticed. The files are at rest then.
+/// Starts a member on corrupt files, reads every key and waits until the files are closed. Returns whether the corruption was
+/// detected.
 async fn notices(folder: &Path, ip: std::net::IpAddr) -> bool {
     let is_noticed = refuses(folder, ip).await;
     closed(folder).await;
@@ -128,7 +129,8 @@ async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
     }
     let mut refused = 0;
     for number in 0..KEYS {
-        // Who is ready has applied everything. Consensus may end at any moment, and each read would wait for it in vain.
+        // A ready member has applied everything, so serializable reads suffice. Linearizable ones would each time out if
+        // consensus stopped.
         match member.range(pb::RangeRequest { serializable: true, ..get(number) }).await {
             Ok(found) => assert_eq!(found.kvs.first().map(|kv| kv.value.to_vec()), Some(value(number)), "a wrong answer"),
             Err(_) => refused += 1,
@@ -140,7 +142,7 @@ async fn refuses(folder: &Path, ip: std::net::IpAddr) -> bool {
     refused > 0
 }
 
-/// Makes the data of a member that is alone and has all keys.
+/// Creates the data directory of a single member with all keys flushed.
 async fn fill(folder: &Path, ip: std::net::IpAddr) {
     let member = Running(Service::start(options(folder, ip)).await.unwrap());
     tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
@@ -154,7 +156,7 @@ async fn fill(folder: &Path, ip: std::net::IpAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
+async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     let whole = folder.path().join("whole");
     fill(&whole, ip).await;
@@ -163,7 +165,7 @@ async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
         damaged = copy_beside(&whole);
         fs::remove_file(damaged.join(&lost)).or_else(|_| fs::remove_dir_all(damaged.join(&lost))).unwrap();
         let left = tables(&damaged);
-        // Whoever goes on has answered for every key.
+        // If nothing is detected, the member has returned the correct value for every key.
         if notices(&damaged, ip).await {
             assert!(notices(&damaged, ip).await, "{}: whoever watches over it starts it again", lost.display());
             assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
@@ -177,7 +179,7 @@ async fn a_lost_file_is_noticed_and_takes_no_others_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_state_is_noticed_and_never_answered_from() {
+async fn corrupt_state_is_detected_and_never_served() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     let whole = folder.path().join("whole");
     fill(&whole, ip).await;
@@ -198,9 +200,9 @@ async fn a_damaged_state_is_noticed_and_never_answered_from() {
     assert!(noticed * 2 > files.len() * FLIPS, "{noticed} of {} flips were noticed", files.len() * FLIPS);
 }
 
-/// Aim: what rots on one disk stays there. Method: the leader has a flipped bit that nobody has read, and a member needs a snapshot.
+/// Corruption must stay on one disk. The leader has an undetected bit flip when another member needs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_carries_no_damage_to_another_member() {
+async fn snapshot_does_not_spread_corruption() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader(None).await;
     let behind = (leader + 1) % 3;
@@ -222,7 +224,8 @@ async fn a_snapshot_carries_no_damage_to_another_member() {
     let (healed, mut has_ended) = (cluster.member(behind).clone(), false);
     let healing = async {
         while healed.revision() < revision {
-            // As its process would. On a busy machine another member may lead meanwhile, and nobody notices anything.
+            // Stop the failed member, as its process would. On a busy machine leadership may move first, and the corruption stays
+            // undetected.
             if !has_ended && damaged.failed().now_or_never().is_some() {
                 cluster.stop_member(leader).await;
                 has_ended = true;
@@ -237,12 +240,12 @@ async fn a_snapshot_carries_no_damage_to_another_member() {
     }
 }
 
-/// RocksDB may come upon damage by itself, at any moment of a start. Method: a member without a quorum does not get ready, and a
-/// read finds the damage meanwhile.
+/// RocksDB can detect corruption in the background at any point during startup. To simulate that, a read finds it while the
+/// member lacks a quorum and cannot become ready.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_waits_for_a_member_that_has_failed_before_it_was_ready() {
+async fn ready_returns_error_if_member_fails_during_startup() {
     let mut cluster = Cluster::start(3).await;
-    // Too few for tables to be merged, which would find the damage sooner.
+    // Too few keys to trigger a RocksDB compaction, which would detect the corruption earlier.
     for number in 0..KEYS / 4 {
         cluster.member(0).put(put(number)).await.unwrap();
     }
@@ -260,7 +263,7 @@ async fn nobody_waits_for_a_member_that_has_failed_before_it_was_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_begins_anew_does_not_take_the_log_that_it_finds_on_another_disk() {
+async fn new_member_rejects_previous_members_log_in_wal_dir() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     let start = |data: &str| {
         Service::start(Options { log_dir: Some(folder.path().join("log")), ..options(&folder.path().join(data), ip) })
@@ -275,9 +278,9 @@ async fn a_member_that_begins_anew_does_not_take_the_log_that_it_finds_on_anothe
     tokio::time::timeout(DEADLINE, again.ready()).await.unwrap().unwrap();
 }
 
-/// The copy of the log is for etcd's tools alone.
+/// Only etcd's tools need the WAL mirror.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_starts_without_a_place_for_the_copy_of_its_log() {
+async fn member_starts_when_wal_mirror_cannot_be_created() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     fs::create_dir(folder.path().join("member")).unwrap();
     fs::write(folder.path().join("member/wal"), "in the way").unwrap();
@@ -287,7 +290,7 @@ async fn a_member_starts_without_a_place_for_the_copy_of_its_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_compares_itself_with_others_starts_before_them() {
+async fn initial_corrupt_check_does_not_wait_for_absent_peers() {
     let (folder, ip) = (tempfile::tempdir().unwrap(), own_address());
     let mut options = Options { initial_corrupt_check: true, ..options(folder.path(), ip) };
     for other in ["second", "third"] {
@@ -296,7 +299,7 @@ async fn a_member_that_compares_itself_with_others_starts_before_them() {
     Running(Service::start(options).await.expect("it waits for nobody"));
 }
 
-/// Does something again until it has worked: a leader may change at any moment.
+/// Retries until success, because the leader may change at any time.
 async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
     let trying = async {
         while !has_worked().await {
@@ -314,14 +317,14 @@ async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
     let of = |number: usize, cluster: [usize; 3]| Options {
         name: name(number),
         initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
-        // Otherwise no member is added before the others have answered for seconds.
+        // Otherwise adding a member requires the others to have been reachable for several seconds.
         strict_reconfig_check: false,
         ..options(&folder.path().join(name(number)), places[number])
     };
     let start = async |options: Options| Running(Box::pin(Service::start(options)).await.unwrap());
     let first = start(of(0, [0, 1, 2])).await;
     let others = [start(of(1, [0, 1, 2])).await, start(of(2, [0, 1, 2])).await];
-    // Too few for tables to be merged, which would find the damage sooner.
+    // Too few keys to trigger a RocksDB compaction, which would detect the corruption earlier.
     for number in 0..KEYS / 4 {
         until(async || first.put(put(number)).await.is_ok()).await;
     }
@@ -336,7 +339,7 @@ async fn a_cluster_heals_when_its_damaged_member_is_replaced() {
     tokio::time::timeout(DEADLINE, damaged.failed()).await.expect("a damaged member goes on");
     drop(damaged);
 
-    // An answer may be lost: what was done is refused the next time.
+    // A response may be lost, so retry until the change is rejected as already applied.
     until(async || others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)).await;
     until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)).await;
     until(async || others.iter().all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))).await;

@@ -20,7 +20,7 @@ use tower::Service;
 use crate::common::Running;
 use crate::single_member::{channel, member, within};
 
-/// How long garbage waits for an answer that need not come.
+/// Timeout for a response to malformed input, which may never come.
 const PATIENCE: Duration = Duration::from_millis(200);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -38,7 +38,7 @@ fn panics() -> usize {
     COUNT.load(Ordering::SeqCst)
 }
 
-/// Writes and reads in one transaction, so that no garbage comes between.
+/// Writes and reads in one transaction, so that no fuzzed request can interleave.
 async fn works(handle: &Running, round: u64) {
     let value = Bytes::from(round.to_string());
     let put = pb::PutRequest { key: "well".into(), value: value.clone(), ..Default::default() };
@@ -72,7 +72,7 @@ fn random(random: &mut StdRng, most: usize) -> Vec<u8> {
     bytes
 }
 
-/// A frame of HTTP/2 with whatever in it, most of a kind that exists.
+/// An HTTP/2 frame with a random payload, usually of a valid type.
 fn frame(chance: &mut StdRng) -> Vec<u8> {
     let body = random(chance, 200);
     let length = if chance.random_bool(0.1) { chance.random_range(0..1 << 24) } else { u32::try_from(body.len()).unwrap() };
@@ -83,13 +83,13 @@ fn frame(chance: &mut StdRng) -> Vec<u8> {
     frame
 }
 
-/// What somebody writes to a port who does not speak its language, or only almost.
+/// Generates random bytes or nearly valid protocol traffic.
 fn noise(seed: u64) -> Vec<u8> {
     let mut chance = StdRng::seed_from_u64(seed);
     let mut bytes = PREFACE.to_vec();
     match seed % 5 {
         0 => return random(&mut chance, 4096),
-        // As a member begins, and then messages that say too much or nothing.
+        // The peer protocol's preamble, then random messages, some with a wrong length prefix.
         4 => {
             let mut bytes = b"kontiki\x01".to_vec();
             bytes.extend([0, 0, 0, 0, 0, 0, 0, 1, chance.random_range(0..4)]);
@@ -101,18 +101,18 @@ fn noise(seed: u64) -> Vec<u8> {
             }
             return bytes;
         }
-        // Headers without an end.
+        // An unterminated HTTP/1.1 header section.
         1 => {
             let mut bytes = b"GET /health HTTP/1.1\r\n".to_vec();
             (0..5000).for_each(|number| bytes.extend(format!("x-{number}: {number}\r\n").bytes()));
             return bytes;
         }
-        // A block of headers that goes on and on in frames of its own: HEADERS, then CONTINUATION.
+        // An unterminated HTTP/2 header block: HEADERS, then CONTINUATION frames.
         2 => {
             bytes.extend([0, 0, 0, 4, 0, 0, 0, 0, 0]);
             for number in 0..20 {
                 bytes.extend([0, 64, 0, if number == 0 { 1 } else { 9 }, 0, 0, 0, 0, 1]);
-                // Each is the shortest indexed field, so that the list is much larger than what is sent.
+                // One-byte HPACK indexed fields, so that the decoded header list is much larger than the frame.
                 bytes.extend([0x82; 64 << 8]);
             }
         }
@@ -124,7 +124,7 @@ fn noise(seed: u64) -> Vec<u8> {
     bytes
 }
 
-/// Sends it and hears what comes, for a while. That the other side hangs up is fine.
+/// Sends the bytes and reads until EOF or timeout. Connection errors are ignored.
 async fn shout(address: SocketAddr, bytes: Vec<u8>) {
     let talk = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -134,7 +134,7 @@ async fn shout(address: SocketAddr, bytes: Vec<u8>) {
     drop(tokio::time::timeout(PATIENCE, talk).await);
 }
 
-/// A request with a body of its own; what is answered, if anything is.
+/// Sends a raw gRPC message with the length prefix `claimed`. Returns the status in the response headers, if any.
 async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) -> Option<Code> {
     let mut body = BytesMut::new();
     body.put_u8(0);
@@ -152,7 +152,7 @@ async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) 
     tokio::time::timeout(PATIENCE, answering).await.ok().flatten()
 }
 
-/// Every method that clients use, with a message that makes sense.
+/// The KV, Watch and Lease methods, each with a well-formed request.
 fn methods() -> Vec<(&'static str, Vec<u8>)> {
     let put = || pb::PutRequest { key: "k".into(), value: "v".into(), lease: 1, ..Default::default() };
     let range = || pb::RangeRequest { key: "k".into(), range_end: "l".into(), limit: 3, revision: 1, ..Default::default() };
@@ -176,7 +176,7 @@ fn methods() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// A message as it is, cut off, with some bytes changed, or another altogether; and how long it says that it is.
+/// Returns the message unchanged, truncated, mutated or replaced by random bytes, with a length prefix that may be wrong.
 fn mangled(chance: &mut StdRng, message: &[u8]) -> (Vec<u8>, usize) {
     let mut bytes = message.to_vec();
     match chance.random_range(0..5) {
@@ -204,13 +204,13 @@ fn client_port(handle: &Running) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn noise_on_either_port_disturbs_nobody() {
+async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
     let before = panics();
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
     let clients = client_port(&handle);
     let peers = SocketAddr::new(clients.ip(), 2380);
-    // Begins a request and never ends it.
+    // A slow client that never completes its request.
     let mut slow = TcpStream::connect(clients).await.unwrap();
     for (round, part) in (0..).zip(PREFACE.chunks(2)) {
         slow.write_all(part).await.unwrap();
@@ -221,7 +221,7 @@ async fn noise_on_either_port_disturbs_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mangled_requests_disturb_nobody() {
+async fn malformed_grpc_requests_do_not_affect_other_clients() {
     let before = panics();
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
@@ -247,9 +247,9 @@ async fn mangled_requests_disturb_nobody() {
     assert_eq!(panics(), before);
 }
 
-/// What is accepted must be readable inside of what the members wrap it in, or nobody could ever apply it.
+/// An accepted request must still decode when nested in a log entry, or no member could ever apply it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_in_a_transaction_in_a_transaction_is_done_or_refused() {
+async fn deeply_nested_txn_is_applied_or_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
     let mut client = pb::kv_client::KvClient::new(channel(&handle).await);
@@ -264,9 +264,9 @@ async fn a_transaction_in_a_transaction_in_a_transaction_is_done_or_refused() {
     works(&handle, 1).await;
 }
 
-/// Whoever invents names of methods must not make the member remember each.
+/// Arbitrary method names must not create unbounded metric label values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn methods_that_nobody_serves_are_counted_together() {
+async fn unknown_methods_share_one_metric_label() {
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
     let channel = channel(&handle).await;

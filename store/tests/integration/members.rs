@@ -12,14 +12,14 @@ use crate::common::{Running, own_address};
 /// Ten times what a failover should take.
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Members, their addresses, and the certificate that all of them show.
+/// The members, their addresses and their shared certificate.
 pub struct Cluster {
     pub tls: TlsFiles,
     pub addresses: Vec<(SocketAddr, SocketAddr)>,
     pub members: Vec<Option<Running>>,
     pub folder: tempfile::TempDir,
     pub certificates_name_users: bool,
-    /// Of members that start from now on.
+    /// Storage quota for members started after this is set.
     pub quota_bytes: u64,
 }
 
@@ -32,7 +32,7 @@ impl Cluster {
         cluster
     }
 
-    /// One of which no member has started.
+    /// Creates a cluster without starting any member.
     pub fn planned(size: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let addresses: Vec<_> = (0..size).map(|_| own_address()).collect();
@@ -78,7 +78,7 @@ impl Cluster {
         self.members.iter().flatten().next().unwrap()
     }
 
-    /// The member that leads, as the others see it.
+    /// Waits until a running member reports a leader other than `not`, and returns the leader's index.
     pub async fn leader(&self, not: Option<u64>) -> usize {
         let mut leadership = self.any().leadership();
         let settled = leadership.wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != not);

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use crate::common::Running;
 use crate::single_member::{channel, member, within};
 
-/// What etcd 3.6 shows once a member has answered a read, a write and a check, by what the names begin with.
+/// The metrics that etcd 3.6 exports after a read, a write and a health check, grouped by name prefix.
 const ETCDS: [(&str, &str); 14] = [
     ("etcd_", "cluster_version"),
     ("etcd_debugging_", "auth_revision lease_granted_total lease_renewed_total lease_revoked_total lease_ttl_total"),
@@ -70,7 +70,7 @@ async fn page(handle: &Running, path: &str) -> String {
     answer
 }
 
-/// A figure by its name and labels.
+/// Returns a metric's value by name and labels.
 fn figure(page: &str, name: &str) -> f64 {
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("{name} is missing in {page}")).parse().unwrap()
@@ -81,7 +81,7 @@ fn put(key: &str, bytes: usize) -> pb::PutRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_monitors_etcd_misses_nothing() {
+async fn all_etcd_metrics_are_exported_and_reflect_activity() {
     let folder = tempfile::tempdir().unwrap();
     let handle = member(&folder).await;
     let mut client = KvClient::new(channel(&handle).await);
@@ -136,7 +136,7 @@ async fn a_watch_is_slow_until_its_client_has_read_everything() {
     for _ in 0..EVENTS {
         handle.put(put("k", 8 << 10)).await.unwrap();
     }
-    // A client with room for little.
+    // A client with small flow control windows.
     let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
     let narrow = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
     let create = pb::WatchCreateRequest { key: "k".into(), start_revision: 2, ..Default::default() };

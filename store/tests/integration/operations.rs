@@ -22,7 +22,7 @@ use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Addresses of a member for clients and peers.
+/// Allocates a member's client and peer addresses.
 fn addresses() -> (SocketAddr, SocketAddr) {
     let ip = own_address();
     (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))
@@ -52,7 +52,7 @@ async fn get(handle: &Handle, key: &str) -> Option<String> {
     found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
 }
 
-/// Tries until something holds.
+/// Polls until `look` returns a value.
 async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) -> T {
     let looking = async {
         loop {
@@ -66,14 +66,14 @@ async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_votes_and_goes() {
+async fn added_member_becomes_voter_and_original_member_is_removed() {
     let folder = tempfile::tempdir().unwrap();
     let (first, second) = (addresses(), addresses());
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
     let url = format!("http://{}", second.1);
     let added = a.member_add(vec![url.clone()], false, 1).await.unwrap();
-    // Adding a voter that is not there yet does not cost the quorum.
+    // Adding a voter that has not started does not break the quorum.
     a.put(put("k", "2")).await.unwrap();
     assert_eq!(a.member_add(vec![url.clone()], false, 2).await, Err(Error::MemberNotEnoughStarted));
     let mut joining = options("b", folder.path(), second, &[("a", first.1), ("b", second.1)]);
@@ -83,7 +83,7 @@ async fn a_member_joins_votes_and_goes() {
     assert_eq!(get(&b, "k").await.as_deref(), Some("2"));
     let listed = b.member_list().await.unwrap().members;
     assert_eq!(listed.iter().map(|member| member.name.as_str()).collect::<std::collections::BTreeSet<_>>(), ["a", "b"].into());
-    // With two voters one alone is no quorum: the leader moves to the new one only if it votes.
+    // Leadership can only be transferred to the new member once it is a voter.
     until(|| async { a.move_leader(b.member_id()).await.ok() }).await;
     b.put(put("k", "3")).await.unwrap();
     let gone = until(|| async { b.member_change(Change::Remove(a.member_id())).await.err().is_none().then_some(()) });
@@ -92,7 +92,7 @@ async fn a_member_joins_votes_and_goes() {
     a.shutdown().await;
     b.put(put("k", "4")).await.unwrap();
     assert_eq!(b.member_list().await.unwrap().members.len(), 1);
-    // A restart ignores how the member once began.
+    // A restart ignores the bootstrap options.
     b.shutdown().await;
     drop(b);
     joining.initial_cluster_state = ClusterState::New;
@@ -134,7 +134,7 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     }
 }
 
-/// Saves what a member holds; returns the file and its bytes.
+/// Saves a member's snapshot; returns its path and contents.
 async fn saved(member: SocketAddr, folder: &Path) -> (PathBuf, Vec<u8>) {
     let file = folder.join("snapshot.db");
     let client = backup::Client { endpoint: format!("http://{member}"), ..Default::default() };
@@ -144,7 +144,7 @@ async fn saved(member: SocketAddr, folder: &Path) -> (PathBuf, Vec<u8>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_becomes_a_new_cluster() {
+async fn snapshot_restores_into_a_new_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
@@ -160,7 +160,7 @@ async fn a_snapshot_becomes_a_new_cluster() {
     let found = backup::status(&file, false).unwrap();
     assert_eq!((found.revision, found.total_keys, found.version.as_str()), (a.revision(), 1, "3.6.0"));
     assert_eq!(bytes.len() % 512, 32, "etcdctl looks for a checksum of 32 bytes behind whole blocks");
-    // A member of a smaller identity, whose first vote is less than what the old leader wrote in the same term.
+    // Pick a smaller member ID, so that its first vote sorts before the old leader's entries of the same term.
     let second = addresses();
     let id = |token: &str| identity::member_id(&[format!("http://{}", second.1)], token);
     let token = (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
@@ -189,9 +189,9 @@ async fn a_snapshot_becomes_a_new_cluster() {
     assert_eq!(later.range(before).await, Err(Error::Compacted));
 }
 
-/// A restored cluster has other identifiers than one that begins at the same places.
+/// A restored cluster has different member IDs from one bootstrapped at the same URLs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_member_that_loses_its_data_is_known() {
+async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
@@ -210,7 +210,7 @@ async fn a_restored_member_that_loses_its_data_is_known() {
     lost.shutdown().await;
     drop(lost);
     std::fs::remove_dir_all(folder.path().join("c")).unwrap();
-    // Its ports are free a moment later.
+    // Retry until the old member's ports are released.
     let begun = until(|| async {
         let said = Service::start(c.clone()).await.map_or_else(|error| error.to_string(), |_| "it begins anew".to_owned());
         Some(said).filter(|said| !said.contains("cannot listen"))
@@ -219,9 +219,9 @@ async fn a_restored_member_that_loses_its_data_is_known() {
     assert!(said.contains(&member), "{said}");
 }
 
-/// So operators recover a cluster in place, one member after the other.
+/// Operators rely on this to recover a cluster in place, one member at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_with_another_token_begins_where_members_of_the_one_before_still_are() {
+async fn member_with_new_token_bootstraps_while_old_members_still_run() {
     let folder = tempfile::tempdir().unwrap();
     let places = [addresses(), addresses()];
     let cluster = [("a", places[0].1), ("b", places[1].1)];
@@ -232,7 +232,7 @@ async fn a_cluster_with_another_token_begins_where_members_of_the_one_before_sti
     drop(old);
     std::fs::remove_dir_all(folder.path().join("b")).unwrap();
     let new = Options { initial_cluster_token: "new".into(), ..b };
-    // Its ports are free a moment later.
+    // Retry until the old member's ports are released.
     let begun = until(|| async {
         let refused = Service::start(new.clone()).await.map(Running).err().map(|error| error.to_string());
         Some(refused).filter(|refused| !refused.as_ref().is_some_and(|error| error.contains("cannot listen")))
@@ -241,7 +241,7 @@ async fn a_cluster_with_another_token_begins_where_members_of_the_one_before_sti
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_leaves_nothing_beside_the_data() {
+async fn snapshot_leaves_no_temporary_files() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
@@ -254,7 +254,7 @@ async fn a_snapshot_leaves_nothing_beside_the_data() {
     let part = parts.message().await.unwrap().unwrap();
     assert_eq!((part.blob.len() as u64 + part.remaining_bytes) % 4096, 0, "whole pages come before the checksum");
     assert_eq!(files(), before, "what is being sent has no name any more");
-    // One who goes away before anything was sent.
+    // A client that cancels before any data is sent.
     drop(client.snapshot(pb::SnapshotRequest {}).await.unwrap());
     until(|| async { (files() == before).then_some(()) }).await;
 }
@@ -285,7 +285,7 @@ async fn a_damaged_snapshot_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_room_writes_are_refused_until_there_is_some() {
+async fn writes_over_quota_are_rejected_until_space_is_freed() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let mut small = options("a", folder.path(), first, &[("a", first.1)]);
@@ -308,13 +308,13 @@ async fn without_room_writes_are_refused_until_there_is_some() {
     assert!(page(first.0, "/health?exclude=NOSPACE").await.contains(r#""health":"true""#));
     a.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     a.compact(pb::CompactionRequest { revision: a.revision(), physical: true }).await.unwrap();
-    // Nobody clears the alarm by hand.
+    // The alarm clears automatically.
     until(|| async { a.put(put("k", "1")).await.ok() }).await;
 }
 
-/// It had said who it is, and not yet who is with it.
+/// The member had written its identity, but not the initial membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_killed_in_its_first_moments_begins_again() {
+async fn member_killed_during_bootstrap_can_restart() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let options = options("a", folder.path(), first, &[("a", first.1)]);
@@ -324,7 +324,7 @@ async fn a_member_that_was_killed_in_its_first_moments_begins_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_do_what_their_roles_allow() {
+async fn role_permissions_are_enforced() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
@@ -353,10 +353,10 @@ async fn users_do_what_their_roles_allow() {
     kv.put(by_user(put("mine/1", "x"))).await.unwrap();
     assert_eq!(kv.put(by_user(put("other", "x"))).await.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(kv.put(put("mine/1", "x")).await.unwrap_err().message(), Error::UserEmpty.to_string());
-    // The process itself is never asked.
+    // In-process calls bypass authorization.
     let lease = a.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap().id;
     a.put(pb::PutRequest { lease, ..put("other", "x") }).await.unwrap();
-    // Who attaches a key to a lease has a say in whether it is renewed, and with it the keys of others.
+    // Attaching a key to a lease affects who may renew it, and thereby the other keys attached to it.
     let attached = pb::PutRequest { lease, ..put("mine/1", "x") };
     assert_eq!(kv.put(by_user(attached.clone())).await.unwrap_err().code(), Code::PermissionDenied);
     let within = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
@@ -370,7 +370,7 @@ async fn users_do_what_their_roles_allow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_goes_on_alone_with_all_that_it_has() {
+async fn force_new_cluster_keeps_data_and_drops_other_members() {
     let folder = tempfile::tempdir().unwrap();
     let (first, second) = (addresses(), addresses());
     let cluster = [("a", first.1), ("b", second.1)];
@@ -379,7 +379,7 @@ async fn a_member_goes_on_alone_with_all_that_it_has() {
     a.put(put("k", "1")).await.unwrap();
     a.shutdown().await;
     other.shutdown().await;
-    // Whoever holds a handle holds the files.
+    // The files stay locked until the handle is dropped.
     drop(a);
     let mut alone = options("a", folder.path(), first, &cluster);
     alone.force_new_cluster = true;
@@ -389,9 +389,9 @@ async fn a_member_goes_on_alone_with_all_that_it_has() {
     a.put(put("k", "2")).await.unwrap();
 }
 
-/// A member that was away answers nobody before it has caught up, not even those who do not mind old answers.
+/// A restarted member serves no reads, not even serializable ones, until it has caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_comes_back_serves_once_it_has_caught_up() {
+async fn restarted_member_serves_only_after_catching_up() {
     let folder = tempfile::tempdir().unwrap();
     let ports = [addresses(), addresses(), addresses()];
     let cluster = [("a", ports[0].1), ("b", ports[1].1), ("c", ports[2].1)];
@@ -403,7 +403,7 @@ async fn whoever_comes_back_serves_once_it_has_caught_up() {
     a.put(put("k", "new")).await.unwrap();
     b.shutdown().await;
     drop(b);
-    // Alone with what it has, the third cannot know what was committed without it: it has no quorum.
+    // Restart the third member without a quorum, so that it cannot catch up.
     a.shutdown().await;
     drop(a);
     let back = Running(Service::start(member(2)).await.unwrap());
@@ -419,13 +419,13 @@ async fn whoever_comes_back_serves_once_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_and_json_are_served_beside_grpc() {
+async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let mut extensive = options("a", folder.path(), first, &[("a", first.1)]);
     extensive.extensive_metrics = true;
     let a = start(extensive).await;
-    // JSON leaves out what is zero, and no client of etcd expects that.
+    // JSON omits zero values, and etcd clients expect these fields to be present.
     assert!(json(first.0, "/v3/maintenance/status", "{}").await.contains(r#""dbSizeInUse":"#));
     assert!(json(first.0, "/v3/maintenance/hash", "{}").await.contains(r#""hash":"#));
     a.put(put("k", "v")).await.unwrap();
@@ -481,12 +481,12 @@ async fn talk(address: SocketAddr, request: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_identifier_that_is_granted_again_is_a_new_lease() {
+async fn regranted_lease_id_gets_a_new_deadline() {
     let folder = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", folder.path(), first, &[("a", first.1)])).await;
     a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 1 }).await.unwrap();
-    // At once when the first one has ended.
+    // Grant the ID again as soon as the first lease expires.
     until(|| async { a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.ok() }).await;
     let left = a.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: false }).await.unwrap().ttl;
     assert!(left > 50, "{left} seconds are left");

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use crate::common::Running;
 use crate::single_member::within;
 
-/// A member and a way to it.
+/// Starts a member and opens a channel to it.
 async fn member(folder: &tempfile::TempDir) -> (Running, Channel) {
     let handle = crate::single_member::member(folder).await;
     let channel = crate::single_member::channel(&handle).await;
@@ -41,7 +41,7 @@ async fn a_lock_passes_to_the_next_in_its_queue() {
     assert_eq!(held.key, format!("jobs/{first:x}"), "the key is that of etcd's client library");
     assert_eq!(within(lock(first)).await.unwrap().into_inner().key, held.key, "whoever holds it has it again");
     let next = tokio::spawn(lock(second));
-    // The second stands in the queue before the first goes.
+    // Wait until the second client is queued before unlocking.
     let waiting = format!("jobs/{second:x}");
     let request = || pb::RangeRequest { key: waiting.clone().into(), ..Default::default() };
     within(async {
@@ -53,13 +53,13 @@ async fn a_lock_passes_to_the_next_in_its_queue() {
     assert!(!next.is_finished());
     LockClient::new(channel.clone()).unlock(UnlockRequest { key: held.key }).await.unwrap();
     assert_eq!(within(next).await.unwrap().unwrap().into_inner().key, waiting);
-    // A lease that ends takes its place along: a third has it at once.
+    // Revoking the holder's lease releases the lock, so a third client acquires it immediately.
     handle.lease_revoke(pb::LeaseRevokeRequest { id: second }).await.unwrap();
     within(lock(0)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leads_proclaims_and_resigns() {
+async fn election_leader_can_proclaim_and_resign() {
     let folder = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&folder).await;
     let mut client = ElectionClient::new(channel.clone());
@@ -81,10 +81,10 @@ async fn who_leads_proclaims_and_resigns() {
     assert_eq!(refused.message(), "\"leader\" field must be provided");
 }
 
-/// A watch that begins in the past must not make a stream say less than it said before: a client tells every watch of
-/// the stream the same.
+/// Adding a watch from an old revision must not lower the stream's progress revision, because clients apply it to every watch on
+/// the stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_on_a_stream_never_turns_back() {
+async fn stream_progress_revision_never_decreases() {
     let folder = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&folder).await;
     let (requests, stream) = mpsc::channel(16);
@@ -103,7 +103,7 @@ async fn progress_on_a_stream_never_turns_back() {
     for round in 0..50 {
         let put = pb::PutRequest { key: "k".into(), value: format!("{round}").into(), ..Default::default() };
         let written = handle.put(put).await.unwrap().header.unwrap().revision;
-        // The whole history once more, beside watches that have come further.
+        // Replay the whole history alongside watches that are further ahead.
         ask(create(1)).await;
         ask(progress()).await;
         loop {
@@ -115,7 +115,7 @@ async fn progress_on_a_stream_never_turns_back() {
                 break;
             }
             if !answer.events.is_empty() {
-                // Each watch of the stream has heard of all that was told as progress, the new ones of less.
+                // Progress must also cover every event delivered so far; new watches replay older revisions.
                 last = last.max(answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).max().unwrap());
             }
         }
@@ -124,7 +124,7 @@ async fn progress_on_a_stream_never_turns_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_told_of_progress_where_nobody_writes() {
+async fn idle_watch_receives_progress_notifications() {
     let folder = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&folder).await;
     let create = pb::WatchCreateRequest { key: "k".into(), progress_notify: true, ..Default::default() };

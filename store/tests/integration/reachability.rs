@@ -18,11 +18,11 @@ use tonic::transport::Channel;
 
 use crate::common::{Running, own_address};
 
-/// Several times what it takes to notice, to elect and to write.
+/// Several times the duration of failure detection, an election and a write.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Where a member's peers find it. Whoever is on the list is turned away; from whoever comes onto it later nothing passes any
-/// more, in either direction, and nobody is told.
+/// A TCP proxy in front of a member's peer port. It closes new connections from addresses in `refused`, and silently blackholes
+/// existing ones in both directions when their address is added.
 async fn door(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
     while let Ok((mut caller, from)) = listener.accept().await {
         let mut refused = refused.clone();
@@ -40,7 +40,7 @@ async fn door(listener: TcpListener, member: SocketAddr, refused: watch::Receive
                 () = closed => {}
                 _ = pass => return,
             }
-            // The caller goes on waiting.
+            // Keep the socket open, so that the dialer sees no error.
             std::future::pending::<()>().await;
         });
     }
@@ -54,7 +54,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Three members, of whom all doors refuse some from the beginning.
+    /// Starts three members whose proxies all block the members in `refused`.
     async fn start(refused: &[usize]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let name = |member: usize| format!("m{member}");
@@ -75,7 +75,7 @@ impl Cluster {
         Self { places, doors, members, _folder: folder }
     }
 
-    /// Writes through a member. A write that is under way while the leader changes may be refused.
+    /// Writes through a member, retrying because a write can fail during a leader change.
     async fn write(&self, member: usize) {
         let put = || pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let writing = async { while self.members[member].put(put()).await.is_err() {} };
@@ -89,7 +89,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whom_nobody_can_call_any_more_lets_another_one_lead() {
+async fn leader_that_cannot_be_dialed_transfers_leadership() {
     let cluster = Cluster::start(&[]).await;
     for member in 0..3 {
         cluster.write(member).await;
@@ -108,7 +108,7 @@ async fn a_leader_whom_nobody_can_call_any_more_lets_another_one_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_can_call_nobody_serves_its_clients() {
+async fn member_that_cannot_dial_peers_still_serves_clients() {
     let cluster = Cluster::start(&[1]).await;
     cluster.write(1).await;
     assert!(cluster.leader(1).is_some_and(|leader| leader != 1), "nobody hears it ask for votes");
@@ -117,9 +117,9 @@ async fn a_member_that_can_call_nobody_serves_its_clients() {
     assert_eq!(found.count, 1);
 }
 
-/// Its own request is under way when it hears.
+/// The notification arrives while the member's own removal request is in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_goes_hears_of_it_though_the_others_end() {
+async fn removed_member_is_notified_even_if_the_others_stop() {
     let cluster = Cluster::start(&[]).await;
     cluster.write(0).await;
     let leader = cluster.leader(0).unwrap();
@@ -130,9 +130,9 @@ async fn a_member_that_goes_hears_of_it_though_the_others_end() {
     tokio::time::timeout(DEADLINE, gone.removed()).await.unwrap();
 }
 
-/// Somebody has named its address as that of the third member of another cluster.
+/// The member's address is mistakenly configured as the third member of another cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_does_not_hear_the_leader_of_another_cluster() {
+async fn member_ignores_leader_of_another_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let [own, first, second] = [own_address(), own_address(), own_address()];
     let start = async |name: &str, cluster: &[(&str, IpAddr)]| {
@@ -163,7 +163,7 @@ async fn a_member_does_not_hear_the_leader_of_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
+async fn member_removal_completes_after_request_is_cancelled() {
     let folder = tempfile::tempdir().unwrap();
     let places = [("a", own_address()), ("b", own_address())];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
@@ -171,7 +171,7 @@ async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
         let (name, ip) = places[number];
         let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
         options.initial_cluster = places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
-        // So that the first one leads throughout.
+        // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);
         options.strict_reconfig_check = false;
         options
@@ -185,7 +185,7 @@ async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
         while a.member_change(Change::Promote(id)).await != Err(Error::MemberNotLearner) {
             tokio::task::yield_now().await;
         }
-        // Once the leader has answered this, it knows who is there and begins a removal at once.
+        // After this response the leader has determined reachability, so the next removal starts immediately.
         while a.member_change(Change::Remove(0)).await != Err(Error::MemberNotFound) {
             tokio::task::yield_now().await;
         }
@@ -197,20 +197,20 @@ async fn a_member_goes_though_whoever_asked_for_it_has_not_waited() {
     tokio::time::timeout(DEADLINE, Box::pin(removing)).await.expect("the member is neither there nor gone");
 }
 
-/// A client's connection to the member at an address.
+/// Opens a gRPC client channel to the member at `ip`.
 async fn channel(ip: IpAddr) -> Channel {
     Channel::from_shared(format!("http://{ip}:2379")).unwrap().connect().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_called_where_an_update_says_that_it_is() {
+async fn member_is_dialed_at_its_updated_peer_url() {
     let folder = tempfile::tempdir().unwrap();
     let [first, wrong, right] = [own_address(), own_address(), own_address()];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |name: &str, ip: IpAddr| {
         let mut options = Options::new(name, folder.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
         options.initial_cluster = vec![("a".to_owned(), url(first))];
-        // So that the first one leads throughout.
+        // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);
         options
     };
@@ -241,14 +241,14 @@ async fn a_member_is_called_where_an_update_says_that_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_alone_hands_over_and_only_to_a_member() {
+async fn move_leader_requires_the_leader_and_a_valid_target() {
     let cluster = Cluster::start(&[]).await;
     let ask = async |member: usize, target_id: u64| {
         let mut client = MaintenanceClient::new(channel(cluster.places[member]).await);
         client.move_leader(pb::MoveLeaderRequest { target_id }).await.map(drop).map_err(|status| status.message().to_owned())
     };
     let refused = |error: Error| Err::<(), String>(error.to_string());
-    // An election may come between any two questions: then all are asked again.
+    // An election can occur between any two requests; if so, repeat the whole sequence.
     let moving = async {
         loop {
             cluster.write(0).await;

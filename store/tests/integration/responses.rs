@@ -31,7 +31,7 @@ async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compaction_changes_nothing_of_the_hash_at_its_revision() {
+async fn compaction_preserves_hash_at_its_revision() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     for _ in 0..3 {
@@ -47,9 +47,9 @@ async fn a_compaction_changes_nothing_of_the_hash_at_its_revision() {
     assert_eq!(member.status().await.unwrap().storage_version, "3.6.0");
 }
 
-/// The numbers are those of etcd 3.6.14, after the same requests.
+/// The expected values come from etcd 3.6.14 after the same requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_hash_of_history_is_etcds() {
+async fn hash_kv_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let put = |key: &'static str, value: &'static str| {
@@ -80,10 +80,10 @@ async fn the_hash_of_history_is_etcds() {
     }
     check(0, 2_602_814_028, 5).await;
     change(vec![delete("d")]).await;
-    // Now there is no key.
+    // No keys are left.
     check(0, 2_085_580_259, 5).await;
     check(7, 2_579_841_689, 5).await;
-    // Of the first transaction the compaction leaves the second change.
+    // The compaction keeps only the second change of the first transaction.
     for requests in [vec![put("g", "1"), put("f", "1")], vec![put("g", "2")], vec![put("h", "1")]] {
         change(requests).await;
     }
@@ -92,7 +92,7 @@ async fn the_hash_of_history_is_etcds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alarm_of_no_kind_is_none() {
+async fn activating_alarm_type_none_has_no_effect() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let alarm = |action: AlarmAction, alarm: pb::AlarmType| {
@@ -104,7 +104,7 @@ async fn an_alarm_of_no_kind_is_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_and_transactions_within_others_tell_no_revision() {
+async fn member_list_and_nested_txn_headers_have_no_revision() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
@@ -120,7 +120,7 @@ async fn members_and_transactions_within_others_tell_no_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_are_told_whose_pages_may_call() {
+async fn cors_headers_are_sent_only_for_allowed_origins() {
     let folder = tempfile::tempdir().unwrap();
     let member =
         crate::single_member::member_with(&folder, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
@@ -138,7 +138,7 @@ async fn browsers_are_told_whose_pages_may_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_and_hash_follow_writes_and_defragmenting_changes_no_key() {
+async fn status_and_hash_reflect_writes_and_defragment_preserves_hash() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member_with(&folder, |options| options.quota_bytes = 1 << 30).await;
     let mut client = MaintenanceClient::new(crate::single_member::channel(&member).await);
@@ -177,7 +177,7 @@ async fn reflection_names_the_services_and_describes_their_methods() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_bounded_as_the_options_say() {
+async fn configured_request_limits_are_enforced() {
     let folder = tempfile::tempdir().unwrap();
     let member =
         crate::single_member::member_with(&folder, |options| (options.txn_operations_max, options.request_bytes_max) = (2, 2000))

@@ -13,7 +13,7 @@ use crate::common::{Running, own_address};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Members of one cluster, each at an address of its own.
+/// Returns options for the members of one cluster, each with its own address.
 fn cluster(folder: &Path, names: &[&str]) -> Vec<Options> {
     let places: Vec<_> = names.iter().map(|name| ((*name).to_owned(), own_address())).collect();
     let peer = |ip| SocketAddr::new(ip, 2380);
@@ -45,7 +45,7 @@ fn put(key: &'static str) -> pb::PutRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_revision_comes_twice_however_often_a_snapshot_is_restored() {
+async fn repeated_restores_never_reuse_a_revision() {
     let folder = tempfile::tempdir().unwrap();
     let first = start(&cluster(folder.path(), &["first"])).await;
     first[0].put(put("k")).await.unwrap();
@@ -54,13 +54,13 @@ async fn no_revision_comes_twice_however_often_a_snapshot_is_restored() {
     let mut seen = first[0].put(put("lost")).await.unwrap().header.unwrap().revision;
     for names in [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]] {
         let members = cluster(folder.path(), &names);
-        // Each on its own machine, not at the same time.
+        // Members are restored independently, at different times.
         members.iter().for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
         let running = start(&members).await;
         let of_before = pb::RangeRequest { key: "k".into(), revision: seen, ..Default::default() };
         assert_eq!(running[0].range(of_before).await, Err(Error::Compacted), "a client goes on where it was");
         if names[0] == "c" {
-            // From now on it is a store that was restored itself, a moment ago.
+            // The remaining rounds use a snapshot of this freshly restored store.
             file.set_file_name("of-a-restored-one.db");
             save(&running[0], &file).await;
         }
@@ -72,7 +72,7 @@ async fn no_revision_comes_twice_however_often_a_snapshot_is_restored() {
     }
 }
 
-/// How the last of three members is restored otherwise than the others.
+/// How the third member's restored state differs from the others'.
 #[derive(Clone, Copy, Debug)]
 enum Oddity {
     Value,
@@ -82,7 +82,7 @@ enum Oddity {
 
 const ODDITIES: [Oddity; 3] = [Oddity::Value, Oddity::FewerRevisions, Oddity::MoreRevisions];
 
-/// Three members that agree on their log and not on what it has led to.
+/// Restores three members with matching logs, of which the third has a different state.
 async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
     let (file, other) = (folder.join("snapshot.db"), folder.join("other.db"));
@@ -109,7 +109,7 @@ async fn with_an_odd_one(folder: &Path, oddity: Oddity) -> Vec<Options> {
 async fn named(member: &Running) -> Vec<pb::AlarmMember> {
     loop {
         let mut alarms = member.alarm(pb::AlarmRequest::default()).await.unwrap();
-        // Nobody is blamed while only two answer.
+        // While only two members respond, the alarm cannot identify the corrupt one.
         alarms.retain(|alarm| alarm.member_id != 0);
         if !alarms.is_empty() {
             return alarms;
@@ -119,7 +119,7 @@ async fn named(member: &Running) -> Vec<pb::AlarmMember> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_compared_once_something_is_compacted() {
+async fn compaction_triggers_corruption_check() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
@@ -132,14 +132,14 @@ async fn members_are_compared_once_something_is_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_at_a_compaction_is_compared_once_it_is_back() {
+async fn member_down_during_compaction_is_checked_when_it_returns() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = with_an_odd_one(folder.path(), Oddity::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members[..2]).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
     running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
-    // Meanwhile the two compare what they hold. An election may cost some of these writes.
+    // The two members compare hashes in the meantime. Some writes may fail because of an election.
     for _ in 0..100 {
         drop(running[0].put(put("more")).await);
     }
@@ -149,7 +149,7 @@ async fn a_member_that_was_away_at_a_compaction_is_compared_once_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
+async fn periodic_check_identifies_divergent_member_without_writes() {
     for oddity in ODDITIES {
         let folder = tempfile::tempdir().unwrap();
         let mut members = with_an_odd_one(folder.path(), oddity).await;
@@ -162,7 +162,7 @@ async fn the_member_that_differs_is_named_in_an_alarm_though_nobody_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_finds_itself_different_serves_nobody() {
+async fn divergent_member_fails_initial_corrupt_check() {
     for oddity in ODDITIES {
         let folder = tempfile::tempdir().unwrap();
         let members = with_an_odd_one(folder.path(), oddity).await;
@@ -174,7 +174,7 @@ async fn a_member_that_finds_itself_different_serves_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_agree_raise_no_alarm_while_they_write_compact_and_return() {
+async fn writes_compactions_and_restarts_raise_no_false_corrupt_alarm() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = cluster(folder.path(), &["a", "b", "c"]);
     for options in &mut members {

@@ -21,7 +21,7 @@ fn file(path: &Path, tls: bool) -> EndpointUrl {
     EndpointUrl { address: Address::File(path.to_owned()), tls }
 }
 
-/// A member alone whose peers would come in on a port.
+/// Options for a single member with a TCP peer listener.
 fn alone(folder: &Path, client: EndpointUrl) -> Options {
     let peer = std::net::SocketAddr::new(own_address(), 2380);
     let mut options = Options::new("a", folder.join("a"), client, peer);
@@ -43,7 +43,7 @@ fn get(key: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }
 }
 
-/// A client that calls the other side by a name, as gRPC's clients do in their several ways.
+/// Connects with the given HTTP/2 authority, which varies between gRPC clients for Unix sockets.
 async fn connect(path: &Path, authority: &str) -> Channel {
     let path = path.to_owned();
     let endpoint = Endpoint::from_shared(format!("http://{authority}")).unwrap();
@@ -62,7 +62,7 @@ async fn page(path: &Path, page: &str) -> String {
     answer
 }
 
-/// What the process' umask leaves of all permissions.
+/// The permission bits that the process's umask allows.
 fn allowed() -> u32 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:")).unwrap();
@@ -79,7 +79,7 @@ async fn until_gone(paths: &[&Path]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_served_through_files_beside_ports() {
+async fn clients_are_served_on_unix_sockets_alongside_tcp() {
     let folder = tempfile::tempdir().unwrap();
     let (first, http, metrics) =
         (folder.path().join("localhost:2379"), folder.path().join("http"), folder.path().join("metrics"));
@@ -114,7 +114,7 @@ async fn clients_are_served_through_files_beside_ports() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_in_use_or_no_socket_refuses_the_start_and_says_what_to_do() {
+async fn unusable_socket_path_fails_startup_with_actionable_error() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
     let refusal = |path: PathBuf| {
@@ -140,7 +140,7 @@ async fn a_file_that_is_in_use_or_no_socket_refuses_the_start_and_says_what_to_d
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_talk_through_files_with_tls_and_without() {
+async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
     for tls in [false, true] {
         let folder = tempfile::tempdir().unwrap();
         let scheme = if tls { "unixs" } else { "unix" };

@@ -26,10 +26,10 @@ use tonic::{Request, Streaming};
 use crate::common::{Running, own_address};
 use crate::single_member::{channel, within};
 
-/// How often something is done through one member and looked at through the other: a member is behind for a moment only.
+/// Repetitions of a write on one member and a read on the other, because the replication lag is brief.
 const TIMES: usize = 20;
 
-/// So many members, and a way to each; the one that leads comes first.
+/// Starts `count` members and opens a channel to each. The leader comes first.
 async fn members(folder: &tempfile::TempDir, count: usize, auth_token: &str) -> Vec<(Running, Channel)> {
     let places: Vec<_> = (0..count).map(|number| (format!("m{number}"), own_address())).collect();
     let mut members = Vec::new();
@@ -74,7 +74,7 @@ async fn token(way: &Channel) -> String {
     AuthClient::new(way.clone()).authenticate(root).await.unwrap().into_inner().token
 }
 
-/// A stream of watches, with the way to ask for more of them.
+/// Opens a watch stream; returns its request sender and its responses.
 async fn watches(way: &Channel, token: &str) -> (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
     let (sender, requests) = mpsc::channel(4);
     let answers = WatchClient::new(way.clone()).watch(with_token(token, ReceiverStream::new(requests))).await.unwrap();
@@ -90,7 +90,7 @@ async fn begin_watch(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_and_tokens_of_one_member_are_known_to_the_next_at_once() {
+async fn users_and_tokens_are_immediately_visible_on_other_members() {
     let folder = tempfile::tempdir().unwrap();
     let members = members(&folder, 2, "simple").await;
     let [(_, first), (_, second)] = members.as_slice() else { panic!("{}", members.len()) };
@@ -120,7 +120,7 @@ async fn users_and_tokens_of_one_member_are_known_to_the_next_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_nobody_knows_refuses_a_watch_and_not_its_stream() {
+async fn invalid_token_rejects_watch_but_keeps_stream_open() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let way = channel(&member).await;
@@ -129,13 +129,13 @@ async fn a_token_that_nobody_knows_refuses_a_watch_and_not_its_stream() {
     for _ in 0..2 {
         let refused = begin_watch(&mut stream).await;
         assert!(refused.created && refused.canceled && refused.watch_id == -1, "{refused:?}");
-        // Go's client begins anew with another token where it reads this.
+        // On this exact message, the Go client retries with a new token.
         assert_eq!(refused.cancel_reason, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn administrators_alone_see_whether_there_are_users() {
+async fn auth_status_requires_admin_once_auth_is_enabled() {
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
@@ -151,7 +151,7 @@ async fn administrators_alone_see_whether_there_are_users() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_administrators_signed_token_outlives_the_changes_that_it_makes() {
+async fn admin_jwt_stays_valid_for_auth_changes_but_not_for_keys() {
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("key");
     std::fs::write(&key, "a secret of the members").unwrap();
@@ -169,7 +169,7 @@ async fn an_administrators_signed_token_outlives_the_changes_that_it_makes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_still_shows_a_token_without_users_costs_no_quorum_anything() {
+async fn leftover_token_needs_no_quorum_when_auth_is_disabled() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = members(&folder, 2, "simple").await;
     let (other, _) = members.remove(1);
@@ -184,7 +184,7 @@ async fn whoever_still_shows_a_token_without_users_costs_no_quorum_anything() {
         page.lines().find(|line| line.contains("slow_read_indexes_total ")).unwrap().to_owned()
     };
     let before = asked_in_vain();
-    // Now there is none.
+    // Break the quorum.
     drop(other);
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     KvClient::new(way).range(with_token(&token, read)).await.unwrap();
@@ -192,7 +192,7 @@ async fn whoever_still_shows_a_token_without_users_costs_no_quorum_anything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_given_an_empty_password_has_none() {
+async fn changing_to_empty_password_disables_password_login() {
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
@@ -210,8 +210,8 @@ async fn whoever_is_given_an_empty_password_has_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_password_is_changed_by_its_hash_alone() {
-    // Of `U*U`, in base64.
+async fn password_can_be_changed_by_supplying_a_hash() {
+    // The bcrypt hash of `U*U`, in base64.
     const HASH: &str = "JDJiJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
@@ -231,7 +231,7 @@ async fn a_password_is_changed_by_its_hash_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_that_was_made_without_a_password_is_told_so() {
+async fn password_login_of_no_password_user_returns_specific_error() {
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
@@ -244,7 +244,7 @@ async fn a_user_that_was_made_without_a_password_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_holds_a_lock_keeps_it_though_asking_again_fails() {
+async fn failed_relock_does_not_release_held_lock() {
     let folder = tempfile::tempdir().unwrap();
     let (_member, way) = members(&folder, 1, "simple").await.remove(0);
     let (mut auth, mut locks, mut keys) =
@@ -252,7 +252,7 @@ async fn whoever_holds_a_lock_keeps_it_though_asking_again_fails() {
     LeaseClient::new(way.clone()).lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
     let jobs = || LockRequest { name: "jobs".into(), lease: 7 };
     let key = within(locks.lock(jobs())).await.unwrap().into_inner().key;
-    // From now on it may touch its own key, and not see the queue.
+    // The user may access its own lock key but not read the queue.
     let perm = Some(kontiki_proto::authpb::Permission { perm_type: 2, key: key.clone(), ..Default::default() });
     auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await.unwrap();
     auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm }).await.unwrap();
@@ -267,7 +267,7 @@ async fn whoever_holds_a_lock_keeps_it_though_asking_again_fails() {
     assert_eq!(held.into_inner().count, 1);
 }
 
-/// What a member answers to JSON from somebody who shows this certificate.
+/// Posts JSON to the gateway with this client certificate and returns the raw response.
 async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> String {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(files.ca.as_ref().unwrap()).unwrap()).unwrap();
@@ -282,13 +282,13 @@ async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> Str
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     let mut answer = Vec::new();
-    // The connection may end without a word of TLS.
+    // The server may close the connection without a TLS `close_notify`.
     drop(within(stream.read_to_end(&mut answer)).await);
     String::from_utf8(answer).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_gateway_says_that_a_certificate_names_no_user_there() {
+async fn gateway_rejects_common_name_authentication() {
     let folder = tempfile::tempdir().unwrap();
     let files = crate::certificates::certificates(folder.path(), &["localhost"]);
     let secure = |options: &mut Options| {

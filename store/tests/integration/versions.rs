@@ -16,7 +16,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const OLD: LogVersion = LogVersion::FIRST;
 const NEW: LogVersion = LogVersion::NEWEST;
 
-/// Where members are. The first `founders` begin the cluster, the others join it.
+/// The members' addresses. The first `founders` bootstrap the cluster; the others join it.
 struct Plan {
     folder: tempfile::TempDir,
     addresses: Vec<IpAddr>,
@@ -56,7 +56,7 @@ impl Plan {
         running
     }
 
-    /// Adds the second member as a learner that has joined, and has been sent nothing yet.
+    /// Adds the second member as a learner and writes its identity, as if it had joined but received no entries.
     async fn add_joined(&self, leader: &Handle) {
         let member_id = leader.member_add(vec![self.url(1)], true, 1).await.unwrap().id;
         let begin = Begin { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
@@ -80,7 +80,7 @@ async fn put(member: &Handle, key: &str) {
     until(async || member.put(request.clone()).await.is_ok()).await;
 }
 
-/// Each member writes a key, and each finds all of them.
+/// Writes a key through each member and checks that every member reads all of them.
 async fn work_together(members: &[Running], round: usize) {
     for (number, member) in members.iter().enumerate() {
         put(member, &format!("{round}/{number}")).await;
@@ -91,7 +91,7 @@ async fn work_together(members: &[Running], round: usize) {
     }
 }
 
-/// Writes until what the log has now is gone from it: whoever lacks that gets a snapshot.
+/// Writes until the current log entries are purged, so that a member that lacks them needs a snapshot.
 async fn outlive_log(leader: &Handle) {
     let applied = leader.status().await.unwrap().raft_applied_index;
     until(async || {
@@ -102,7 +102,7 @@ async fn outlive_log(leader: &Handle) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_two_versions_work_together_and_the_last_that_is_upgraded_raises_the_clusters() {
+async fn rolling_upgrade_raises_cluster_version_after_last_member() {
     let plan = Plan::new(3, 0);
     let (a, b, c) = tokio::join!(plan.start(0, OLD), plan.start(1, OLD), plan.start(2, OLD));
     let mut members = vec![a, b, c];
@@ -116,9 +116,9 @@ async fn members_of_two_versions_work_together_and_the_last_that_is_upgraded_rai
     work_together(&members, 3).await;
 }
 
-/// The only voter has looked at its members' versions by the time that it is ready.
+/// A sole voter has checked the members' versions by the time it is ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_holds_the_version_back_while_it_has_not_started_is_old_or_is_away() {
+async fn unstarted_old_or_unreachable_learner_blocks_version_upgrade() {
     let plan = Plan::new(1, 1);
     plan.start(0, OLD).await.member_add(vec![plan.url(1)], true, 1).await.unwrap();
     let voter = plan.start(0, NEW).await;
@@ -137,7 +137,7 @@ async fn a_learner_holds_the_version_back_while_it_has_not_started_is_old_or_is_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_version_outlasts_a_snapshot_and_a_restart_and_who_is_too_old_neither_joins_nor_starts() {
+async fn log_version_persists_and_older_member_cannot_join_or_start() {
     let plan = Plan::new(1, 1);
     let leader = plan.start(0, NEW).await;
     outlive_log(&leader).await;
@@ -155,7 +155,7 @@ async fn the_version_outlasts_a_snapshot_and_a_restart_and_who_is_too_old_neithe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_too_old_for_an_entry_or_a_snapshot_ends_and_goes_on_with_a_newer_build() {
+async fn member_too_old_for_entry_or_snapshot_stops_and_resumes_after_upgrade() {
     for by_snapshot in [false, true] {
         let plan = Plan::new(1, 1);
         let leader = plan.start(0, NEW).await;

@@ -28,7 +28,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// With watches that have begun, named 0, 1 and so on.
+    /// Opens a stream and creates the watches, with IDs 0, 1 and so on.
     async fn of(member: &Running, watches: Vec<pb::WatchCreateRequest>) -> Self {
         Self::over(crate::single_member::channel(member).await, watches).await
     }
@@ -72,10 +72,10 @@ fn revisions(answer: &pb::WatchResponse) -> Vec<i64> {
     answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
 }
 
-/// Aim: each watch hears of its keys, once and in order, and progress is never told before an event that it covers. Method: writers
-/// put keys of which some are written often and most seldom, while the stream asks for progress again and again.
+/// Each watch must receive its events once and in order, and no progress notification may precede an event that it covers.
+/// Writers update a few keys often and most rarely, while the stream keeps requesting progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_watch_hears_of_its_own_keys_before_any_progress_beyond_them() {
+async fn watch_receives_its_events_before_progress_that_covers_them() {
     const WRITERS: usize = 4;
     const PUTS: usize = 250;
     let folder = tempfile::tempdir().unwrap();
@@ -117,12 +117,12 @@ async fn each_watch_hears_of_its_own_keys_before_any_progress_beyond_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_watch_outlives_the_history_that_had_nothing_for_it() {
+async fn idle_watch_survives_compaction_of_unrelated_history() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let notified = pb::WatchCreateRequest { progress_notify: true, ..watch("quiet", "") };
     let mut stream = Stream::of(&member, vec![notified]).await;
-    // More than is kept in memory.
+    // Exceed the in-memory history.
     for number in 0..8 {
         put(&member, &format!("loud/{number}"), 1 << 20).await;
     }
@@ -139,7 +139,7 @@ async fn a_quiet_watch_outlives_the_history_that_had_nothing_for_it() {
     }
 }
 
-/// Whether a stream is full, and events wait for its client.
+/// Whether events are pending because a stream's buffer is full.
 fn is_starved(member: &Handle) -> bool {
     let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
     member.register_metrics(&mut registry);
@@ -147,11 +147,11 @@ fn is_starved(member: &Handle) -> bool {
     text.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_pending_events_total ")).unwrap() != "0"
 }
 
-/// Aim: a watch whose client takes nothing while a compaction passes it leaves no event out: it hears all while memory has them,
-/// and is told of the compaction otherwise. Method: more is written than its stream holds, once less and once more than is
-/// kept in memory; one watch is over gRPC, one in the same process.
+/// A watch whose client stalls during a compaction must not skip events: it receives all of them if they are still in memory, and
+/// is cancelled otherwise. The writes overflow the stream's buffer, once within and once beyond the in-memory history. One watch
+/// uses gRPC; the other is in-process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_starved_watch_that_a_compaction_passes_hears_all_or_is_told_so() {
+async fn stalled_watch_receives_all_events_or_a_compaction_error() {
     const PUTS: i64 = 50;
     for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
         let folder = tempfile::tempdir().unwrap();
@@ -188,7 +188,7 @@ async fn a_starved_watch_that_a_compaction_passes_hears_all_or_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_watch_keeps_its_name_and_its_beginning_until_it_is_canceled() {
+async fn idle_watch_keeps_its_id_and_start_revision_until_canceled() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let later = pb::WatchCreateRequest { start_revision: member.revision() + 3, ..watch("a", "") };
@@ -203,7 +203,7 @@ async fn a_quiet_watch_keeps_its_name_and_its_beginning_until_it_is_canceled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_have_the_names_that_they_ask_for_or_the_next_free_ones() {
+async fn watch_gets_requested_id_or_next_free_one() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let mut stream = Stream::of(&member, vec![]).await;
@@ -223,13 +223,13 @@ async fn watches_have_the_names_that_they_ask_for_or_the_next_free_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_values_if_it_asks() {
+async fn watch_honors_event_filters_and_prev_kv() {
     use EventType::{Delete, Put};
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let (made, changed) = (put(&member, "k", 1).await, put(&member, "k", 2).await);
     let (removed, again) = (delete(&member, "k", "").await, put(&member, "k", 3).await);
-    // Kind, revision, and bytes of the previous value.
+    // Each expected event is (type, revision, length of the previous value).
     let check = async |filter: Option<FilterType>, prev_kv: bool, expected: &[(EventType, i64, Option<usize>)]| {
         let filters = filter.into_iter().map(i32::from).collect();
         let wanted = pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
@@ -253,9 +253,9 @@ async fn a_watch_hears_of_the_kinds_of_events_that_it_wants_and_of_previous_valu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
+async fn large_revision_is_fragmented_only_on_request() {
     let folder = tempfile::tempdir().unwrap();
-    // A fragment may have half a MiB more than a request.
+    // A fragment may exceed the request size limit by 512 KiB.
     let member = crate::single_member::member_with(&folder, |options| options.request_bytes_max = 400 << 10).await;
     for number in 0..5 {
         put(&member, &format!("k/{number}"), 350 << 10).await;
@@ -274,7 +274,7 @@ async fn a_large_revision_comes_in_fragments_to_whoever_asks_for_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
+async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let (gone, revision) = (put(&member, "k", 1).await, put(&member, "k", 1).await);
@@ -299,7 +299,7 @@ async fn a_watch_that_cannot_be_is_told_why_and_its_stream_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
+async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&folder).await;
     let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
@@ -314,7 +314,7 @@ async fn a_stream_that_is_full_says_so_until_a_watch_is_canceled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_time_between_notes_of_progress_means_the_usual_one() {
+async fn zero_progress_interval_uses_the_default() {
     let folder = tempfile::tempdir().unwrap();
     let member = crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::ZERO).await;
     let mut stream = Stream::of(&member, vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }]).await;
@@ -324,9 +324,9 @@ async fn no_time_between_notes_of_progress_means_the_usual_one() {
     }
 }
 
-/// As when a client resumes its watch on a member that is behind.
+/// This happens when a client resumes its watch on a lagging member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_note_of_progress_takes_a_watch_back_before_its_beginning() {
+async fn progress_notification_never_rewinds_watch_before_its_start() {
     let folder = tempfile::tempdir().unwrap();
     let member =
         crate::single_member::member_with(&folder, |options| options.watch_progress_interval = Duration::from_millis(100)).await;
@@ -347,7 +347,7 @@ async fn no_note_of_progress_takes_a_watch_back_before_its_beginning() {
     }
 }
 
-/// Two members, of which neither can lead without the other.
+/// Starts two members, both of which are needed for a quorum.
 async fn pair(folder: &tempfile::TempDir) -> (Running, Running) {
     let places = ["a", "b"].map(|name| (name, own_address()));
     let start = async |(name, ip): (&str, std::net::IpAddr)| {
@@ -367,7 +367,7 @@ fn with_leader<T>(message: T) -> Request<T> {
     request
 }
 
-/// Calls until the member has a leader: on a busy machine an election may come at any moment.
+/// Retries while the member has no leader: on a busy machine an election can occur at any time.
 async fn admitted<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
     let calling = async {
         loop {
@@ -381,7 +381,7 @@ async fn admitted<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
+async fn require_leader_requests_fail_on_member_without_quorum() {
     let is_no_leader = |status: Status| {
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     };
@@ -399,7 +399,7 @@ async fn whoever_requires_a_leader_is_sent_away_by_a_member_that_is_cut_off() {
     };
     let (renewals, mut renewed) = admitted(renewing).await;
     drop(other);
-    // A renewal is under way when the stream is to end.
+    // Keep a renewal in flight while the leader is lost.
     let ended = loop {
         renewals.try_send(pb::LeaseKeepAliveRequest { id: 7 }).ok();
         if let Err(status) = within(renewed.message()).await.map(Option::unwrap) {

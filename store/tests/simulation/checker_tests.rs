@@ -10,7 +10,7 @@ use crate::check::historical_reads::{self, HistoricalRead, Past};
 use crate::check::watch::States;
 use crate::history::Entry;
 
-/// Runs all of them.
+/// Runs all checker tests.
 pub fn all() {
     a_wrong_or_wrongly_refused_read_of_the_past_is_found();
     a_hash_that_differs_is_partial_or_is_missing_is_found();

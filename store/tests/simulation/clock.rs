@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use nix::libc;
 
-/// What the clock showed when the world began: an hour, so that nothing reaches back before zero.
+/// The clock's value at the start of the simulation: one hour, so that subtracting durations cannot go below zero.
 const BEGIN_MS: u64 = 3_600_000;
 
 thread_local! {
@@ -19,36 +19,35 @@ thread_local! {
     static AHEAD_MS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// From now on this thread reads a time since the world began.
+/// Sets this thread's clocks to `now_ms` after the start of the simulation.
 pub fn set(now_ms: u64) {
     NOW_MS.with(|now| now.set(Some(BEGIN_MS + now_ms)));
 }
 
-/// From now on the time of day, and no other clock, is so far ahead on this thread.
+/// Offsets this thread's wall clock (`CLOCK_REALTIME`) by `ahead`; other clocks are unaffected.
 pub fn set_ahead(ahead: Duration) {
     AHEAD_MS.set(u64::try_from(ahead.as_millis()).unwrap_or(0));
 }
 
-/// Stands in for the C library's function, for this whole process.
+/// Overrides the C library's function for the whole process.
 ///
 /// # Safety
-/// As the original demands: `time` is valid for a write.
-// The symbol must have this name, and the C library's contract is the one kept. Nothing safe can
-// take the place of a symbol.
+/// As for the original, `time` must be valid for writes.
+// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
-    // Of the clocks that tell a time; those of processors tell what was done.
+    // CPU-time clocks are not simulated.
     let tells_time = !matches!(clock, libc::CLOCK_PROCESS_CPUTIME_ID | libc::CLOCK_THREAD_CPUTIME_ID);
     let now = if tells_time { NOW_MS.with(Cell::get) } else { None };
     let Some(now) = now else {
-        // SAFETY: the arguments are the caller's, for the call that it wanted to make.
+        // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
         let answer = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
         return libc::c_int::try_from(answer).unwrap_or(-1);
     };
     let now = if clock == libc::CLOCK_REALTIME { now + AHEAD_MS.get() } else { now };
     let part = |number: u64| libc::c_long::try_from(number).unwrap_or(libc::c_long::MAX);
     let seconds = libc::time_t::try_from(now / 1000).unwrap_or(libc::time_t::MAX);
-    // SAFETY: the caller promises that there is room for a time.
+    // SAFETY: the caller guarantees that `time` is valid for writes.
     unsafe { time.write(libc::timespec { tv_sec: seconds, tv_nsec: part(now % 1000 * 1_000_000) }) };
     0
 }

@@ -17,10 +17,10 @@ use crate::trace::Trace;
 use crate::trial::SEED;
 use crate::{clock, entropy};
 
-/// What is waited for has to come within so many steps.
+/// Timeout of each wait, in simulation steps of 1 ms.
 const STEPS_MAX: u64 = 30_000;
 
-/// Those of one member among so many.
+/// Options for member `number` of a cluster of `many`.
 pub fn options(number: usize, many: usize, change: fn(&mut Options)) -> Options {
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
     let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
@@ -39,7 +39,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts so many, and lets them settle.
+    /// Starts `many` members, waits for a leader and runs for another second.
     pub fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
         clock::set(0);
         let trace = Arc::new(Trace::default());
@@ -66,7 +66,7 @@ impl Cluster {
         restarted.map_err(|error| error.to_string())
     }
 
-    /// Lets time pass.
+    /// Advances the simulation.
     pub fn pass(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds {
             clock::set(self.trace.tick());
@@ -75,7 +75,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until something is found.
+    /// Advances the simulation until `found` returns a value.
     pub fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
         for _ in 0..STEPS_MAX {
             if let Some(found) = found(self) {
@@ -86,23 +86,23 @@ impl Cluster {
         Err(format!("no {what} in {STEPS_MAX} ms"))
     }
 
-    /// The member that leads, once one does.
+    /// Waits for a leader and returns its index.
     pub fn leader(&mut self) -> Result<usize, String> {
         let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
         self.until("leader", |cluster| cluster.members.iter().position(|member| member.handle().is_some_and(leads)))
     }
 
-    /// Of the members that run.
+    /// The Raft terms of the running members.
     pub fn terms(&self) -> Vec<u64> {
         self.members.iter().filter_map(Member::handle).map(|handle| handle.leadership().borrow().term).collect()
     }
 
-    /// The way to a member that runs.
+    /// Returns a member's handle. Fails if it is not running.
     pub fn handle(&self, number: usize) -> Result<Handle, String> {
         self.members[number].handle().ok_or_else(|| format!("member {number} is not running"))
     }
 
-    /// Lets time pass until a member has answered.
+    /// Runs a request on a member and advances the simulation until it completes.
     pub fn ask<E: Display>(
         &mut self,
         number: usize,
@@ -122,7 +122,7 @@ impl Cluster {
         self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
     }
 
-    /// Seconds that a lease has left; less than none if it is gone.
+    /// A lease's remaining TTL in seconds; negative if it does not exist.
     pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
         let (handle, request) = (self.handle(number)?, pb::LeaseTimeToLiveRequest { id, keys: false });
         self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })

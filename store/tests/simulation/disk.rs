@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// Entries that a member has probably not flushed into its state yet.
+/// Number of trailing log entries that a member has probably not flushed to its state yet.
 const NEWEST: usize = 12;
 
-/// How slow a disk is.
+/// Disk latency.
 #[derive(Clone, Copy, Debug)]
 pub struct Speed {
     /// A sync takes up to this long.
@@ -25,21 +25,21 @@ pub struct Speed {
 pub struct Disk {
     speed: Speed,
     inner: Mutex<Inner>,
-    /// It says that it synced, and did not.
+    /// If set, syncs report success without making data durable.
     pub lies: AtomicBool,
-    /// It takes no more writes.
+    /// If set, all writes fail.
     pub broken: AtomicBool,
-    /// Syncs take at least this long, for now.
+    /// Current minimum duration of a sync.
     pub stall_ms: Mutex<u64>,
-    /// How many it has begun.
+    /// Number of syncs started.
     pub syncs: AtomicU64,
 }
 
 struct Inner {
     random: StdRng,
-    /// What a reader sees.
+    /// The contents visible to reads.
     seen: Image,
-    /// What a power cut leaves.
+    /// The contents that survive a power cut.
     durable: Image,
     /// Writes that are not yet durable.
     unsynced: Vec<Vec<Record>>,
@@ -71,14 +71,14 @@ impl Image {
 }
 
 impl Disk {
-    /// An empty one.
+    /// Creates an empty disk.
     pub fn new(speed: Speed, random: StdRng) -> Self {
         let inner = Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
         let (lies, broken) = (AtomicBool::new(false), AtomicBool::new(false));
         Self { speed, inner: Mutex::new(inner), lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
     }
 
-    /// The power goes. Of the writes that were not synced, some of the first may have made it.
+    /// Simulates a power cut. A random prefix of the unsynced writes survives.
     pub fn power_cut(&self) {
         let inner = &mut *self.inner.lock();
         let kept = inner.random.random_range(0..=inner.unsynced.len());
@@ -88,13 +88,12 @@ impl Disk {
         inner.seen = inner.durable.clone();
     }
 
-    /// The index of the last entry that no power cut takes.
+    /// The index of the last durable entry.
     pub fn last_synced(&self) -> u64 {
         self.inner.lock().durable.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// A bit of what is stored is no longer what it was; which, follows from the number. Mostly in one of the newest entries,
-    /// which a start reads again.
+    /// Flips one durable bit, selected by `number`. It is usually in one of the newest entries, which are replayed at startup.
     pub fn flip(&self, number: u64) {
         let Image { entries, vote, committed, purged } = &mut self.inner.lock().durable;
         let many = if number.is_multiple_of(4) { usize::MAX } else { NEWEST };

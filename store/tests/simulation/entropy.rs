@@ -17,17 +17,17 @@ thread_local! {
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Begins with a seed: before anything random happens in this process.
+/// Sets the seed. Must be called before the process uses any randomness.
 pub fn begin(seed: u64) {
     SEED.store(seed, Ordering::SeqCst);
 }
 
-/// A generator for one purpose, the same for the same seed.
+/// Returns an independent, deterministic generator for each seed and purpose.
 pub fn generator(seed: u64, purpose: u64) -> StdRng {
     StdRng::seed_from_u64(mix(seed, purpose))
 }
 
-/// A number that follows from two others.
+/// Hashes two numbers into one.
 #[must_use]
 pub fn mix(one: u64, other: u64) -> u64 {
     let mut mixed = one ^ other.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -44,18 +44,18 @@ fn next() -> u64 {
     })
 }
 
-/// Stands in for the C library's function, for this whole process.
+/// Overrides the C library's function for the whole process.
 ///
 /// # Safety
-/// As the original demands: `buffer` is valid for writes of `length` bytes.
-// The symbol must have this name, and the C library's contract is the one kept: it fills all bytes
-// and returns their number. Nothing safe can take the place of a symbol.
+/// As for the original, `buffer` must be valid for writes of `length` bytes.
+// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld: it fills
+// all bytes and returns their number.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if buffer.is_null() || length == 0 {
         return 0;
     }
-    // SAFETY: the caller promises that the bytes are there and that nobody else touches them.
+    // SAFETY: the caller guarantees exclusive access to `length` writable bytes at `buffer`.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
     for chunk in bytes.chunks_mut(8) {
         chunk.copy_from_slice(&next().to_le_bytes()[..chunk.len()]);

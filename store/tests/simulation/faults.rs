@@ -3,42 +3,42 @@
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// Something that breaks, or is whole again.
+/// An injected fault, or the recovery from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The power of a member goes; what its disk had not synced is lost, the tail first.
+    /// A member loses power, and with it a suffix of its unsynced writes.
     PowerCut(usize),
-    /// It comes back, with what its disk has.
+    /// A member restarts from its disk.
     Start(usize),
-    /// One direction of a link carries nothing.
+    /// One direction of a link is blocked.
     Cut(usize, usize),
-    /// It carries again.
+    /// A blocked direction is restored.
     Mend(usize, usize),
     /// All connections between two members break.
     Reset(usize, usize),
-    /// A member's process stands still.
+    /// A member's process is suspended.
     Pause(usize),
-    /// It goes on, and does not know that it stood still.
+    /// A suspended member resumes, with no indication that it was paused.
     Resume(usize),
     /// Each sync of a member's disk takes at least this many milliseconds.
     Stall(usize, u64),
-    /// A member's clock runs at this many thousandths of the right speed.
+    /// A member's clock runs at this rate, in thousandths of normal speed.
     Drift(usize, u64),
-    /// A member's disk answers each write with an error.
+    /// Every write to a member's disk fails.
     Break(usize),
     /// A member joins the cluster.
     Add(usize),
-    /// A member leaves it for good.
+    /// A member is permanently removed from the cluster.
     Remove(usize),
-    /// While the member is off, a bit on its disk turns; the number says which.
+    /// A bit flips on a stopped member's disk; the number selects the bit.
     Flip(usize, u64),
 }
 
-/// Faults in the order of their time, in milliseconds.
+/// Faults with their times in milliseconds, in chronological order.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// Draws what breaks between two moments, among some members; clocks only if they may. Everything that breaks is mended later
-/// or, at the latest, when the world heals everything.
+/// Generates random faults for a time window, including clock drift only if `clocks` is set. Every fault is repaired later, at
+/// the latest in the final healing phase.
 pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), clocks: bool) -> Schedule {
     let mut schedule = Schedule::new();
     let mut now = from_ms;
@@ -54,7 +54,7 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
             14..=15 => hold_back(random, members, one, now, &mut schedule),
             0..=2 => schedule.extend([(now, Fault::PowerCut(one)), (until, Fault::Start(one))]),
             3 => {
-                // Everybody, one shortly after the other.
+                // All members lose power in quick succession.
                 for member in 0..members {
                     let later = random.random_range(0..20);
                     schedule.extend([(now + later, Fault::PowerCut(member)), (until + later, Fault::Start(member))]);
@@ -84,8 +84,8 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
     schedule
 }
 
-/// What a member is told from some moment on comes when the others have gone on without it, a little later from one than from the
-/// other; what it says itself comes later still.
+/// Delays messages to a member until the others have moved on without it, by a slightly different amount per peer. Its outgoing
+/// messages are delayed even longer.
 fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, schedule: &mut Schedule) {
     let until = from_ms + random.random_range(400..1500);
     for peer in (0..members).filter(|peer| *peer != one) {
@@ -96,7 +96,7 @@ fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, sche
     }
 }
 
-/// Draws the one bit that turns in a world: of one member, so that the others still have everything.
+/// Schedules the run's only bit flip. It affects one member, so that the others still have all data.
 pub fn draw_flip(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), schedule: &mut Schedule) {
     let one = random.random_range(0..members);
     let at = random.random_range(from_ms..to_ms);
@@ -105,7 +105,7 @@ pub fn draw_flip(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u6
     schedule.sort_by_key(|(at, _)| *at);
 }
 
-/// Draws a member that joins, loses its power once, and one of the first that leaves later.
+/// Schedules a new member that joins and loses power once, and usually a later removal of an initial member.
 pub fn draw_membership(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), schedule: &mut Schedule) {
     let joins = random.random_range(from_ms..to_ms);
     let leaves = random.random_range(joins..to_ms);

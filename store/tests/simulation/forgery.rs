@@ -11,45 +11,45 @@ use kontiki_proto::kontiki::store::v1::{self as pb, answer::Answer, entry::Paylo
 use parking_lot::Mutex;
 use prost::Message;
 
-/// How a connection of the members' own begins.
+/// The preamble of the framed peer protocol.
 const BEGIN: &[u8] = b"kontiki\x01";
-/// The purposes of a connection.
+/// Values of the connection purpose byte.
 const APPENDS: u8 = 1;
 const QUESTIONS: u8 = 2;
 
-/// What the network does wrong.
+/// The kind of tampering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgery {
-    /// Who asks what a read has to wait for gets the first such answer of the connection again.
+    /// Every read index response is replaced by the first one on its connection.
     ReplayedAnswer,
-    /// A leader's own transactions reach its followers with one more write, of a key that nobody reads or watches.
+    /// The leader's own transactions reach its followers with an extra write, to a key that no client reads or watches.
     AlteredEntry,
 }
 
-/// Listens to both directions of one connection.
+/// Intercepts both directions of one connection.
 pub struct Tap {
     forgery: Forgery,
-    /// Who has called, and for what; nobody on a connection of gRPC.
+    /// The dialer's member ID and the connection's purpose; `None` for gRPC connections.
     caller: Option<(u64, u8)>,
     first_answer: Option<pb::ReadIndexResponse>,
 }
 
-/// The end of a connection that writes.
+/// The sending end of a connection.
 #[derive(Clone, Copy)]
 pub enum Side {
-    /// The one that has called.
+    /// The end that dialed.
     Caller,
-    /// The other one.
+    /// The end that accepted.
     Called,
 }
 
 impl Tap {
-    /// On a connection on which nothing was said yet.
+    /// Creates a tap for a connection that has carried no data yet.
     pub fn new(forgery: Forgery) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self { forgery, caller: None, first_answer: None }))
     }
 
-    /// What arrives in the place of what a side has written.
+    /// Returns the bytes to deliver in place of those that `side` wrote.
     pub fn pass(&mut self, side: Side, written: Bytes) -> Bytes {
         let forged = match (self.forgery, side, self.caller) {
             (_, Side::Caller, None) => {
@@ -75,7 +75,7 @@ fn caller(written: &[u8]) -> Option<(u64, u8)> {
     Some((u64::from_be_bytes(*member), *purpose.first()?))
 }
 
-/// The same messages, each of them changed; none if the bytes are no such messages.
+/// Applies `change` to each length-prefixed message. Returns `None` if the bytes cannot be decoded.
 fn each<M: Message + Default>(mut written: &[u8], mut change: impl FnMut(&mut M)) -> Option<Bytes> {
     let mut forged = Vec::new();
     while !written.is_empty() {
@@ -94,7 +94,7 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
     for entry in &mut append.entries {
         let Some(Payload::Batch(bytes)) = &mut entry.payload else { continue };
         let Ok(mut batch) = pb::Batch::decode(bytes.clone()) else { continue };
-        // Not those of others: a follower would tell its client of the write.
+        // Skip followers' proposals: the extra write would appear in the response to their client.
         for proposal in batch.proposals.iter_mut().filter(|proposal| proposal.proposer == leader) {
             if let Some(Operation::Txn(transaction)) = &mut proposal.operation {
                 slip_in(&mut transaction.success);
@@ -104,7 +104,7 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
     }
 }
 
-/// Only beside another put, so that all members go on counting revisions alike.
+/// Adds a put only to a branch that already has one, so that revisions stay equal on all members.
 fn slip_in(branch: &mut Vec<RequestOp>) {
     if branch.iter().any(|step| matches!(step.request, Some(Request::RequestPut(_)))) {
         let put = PutRequest { key: "forged".into(), ..Default::default() };

@@ -15,12 +15,12 @@ use rand::rngs::StdRng;
 use crate::check::historical_reads::{HistoricalRead, Past};
 use crate::trace::Trace;
 
-/// Reads at up to this many revisions ago.
+/// Maximum age of a historical read, in revisions.
 const BACK_MAX: i64 = 40;
-/// What compaction leaves, at most: now and then less than what somebody still reads or watches.
+/// Maximum number of revisions that a compaction keeps. Small enough to sometimes overtake a reader or a watch.
 const KEPT_MAX: i64 = 30;
 
-/// Reads the past from one member's state.
+/// Repeatedly reads at random earlier revisions from one member's local state.
 pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, mut random: StdRng) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(20..400))).await;
@@ -42,7 +42,7 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
     }
 }
 
-/// Compacts, through one member.
+/// Repeatedly compacts at random revisions through one member.
 pub async fn compactor(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, mut random: StdRng) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(50..1500))).await;

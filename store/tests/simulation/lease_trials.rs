@@ -17,7 +17,7 @@ use crate::disk::Disk;
 use crate::trial::{self, Trial, demand};
 
 const STALL_MS: u64 = 10_000;
-/// Seconds of the leases that are held.
+/// TTL in seconds of the leases in the stall trials.
 const TTL: i64 = 3;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
 
@@ -31,13 +31,13 @@ const TRIALS: [(&str, Trial); 7] = [
     ("the leader changes", the_next_leader_goes_on_with_the_time_that_was_noted),
 ];
 
-/// Runs them all.
+/// Runs all lease trials.
 pub fn all() -> ExitCode {
     trial::run("leases", &TRIALS)
 }
 
 fn a_leader_whose_disk_stalls_keeps_its_office_and_the_leases(root: &Path) -> Result<(), String> {
-    // The followers are a quorum, and each of these writes waits for the leader's disk as an entry of its own.
+    // The followers form a quorum, while each write queues as a separate entry for the leader's disk.
     let written = stall(root, 3, &[0], Duration::from_millis(1))?;
     demand(written > 1024, format_args!("only {written} writes went on"))
 }
@@ -57,9 +57,9 @@ fn a_lone_member_whose_disk_stalls_renews_leases(root: &Path) -> Result<(), Stri
     demand(written == 0, format_args!("{written} writes were acknowledged without a disk"))
 }
 
-/// Stalls the disks of some members, counted from the leader, while a client writes with pauses and others hold leases. The
-/// term and the leases that are held must outlast it, one that nobody holds must not. Returns how many writes were
-/// acknowledged meanwhile.
+/// Stalls the disks of the members in `stalled` (offsets from the leader) while one client writes periodically and others renew
+/// leases. The term and the renewed leases must survive; an unrenewed lease must expire. Returns the number of writes
+/// acknowledged during the stall.
 fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Result<u64, String> {
     let mut cluster = Cluster::start(root, members, |_| {})?;
     let leader = cluster.leader()?;
@@ -77,7 +77,7 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
 
     let disks: Vec<Arc<Disk>> = stalled.iter().map(|place| cluster.members[(leader + place) % members].disk.clone()).collect();
     disks.iter().for_each(|disk| *disk.stall_ms.lock() = STALL_MS);
-    // By then each disk has begun the one sync that takes so long.
+    // Long enough for each disk to start its one stalled sync.
     cluster.pass(500);
     disks.iter().for_each(|disk| *disk.stall_ms.lock() = 0);
     let before = written.load(Ordering::SeqCst);
@@ -94,7 +94,7 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
     Ok(meanwhile)
 }
 
-/// The renewal waits behind a round of confirmation that hangs, and meanwhile its member hears of the next leader.
+/// The renewal is queued behind a hung leadership confirmation, during which its member discovers the new leader.
 fn a_renewal_that_a_deposed_leader_answers_is_known_to_the_next(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     let first = cluster.leader()?;
@@ -139,7 +139,7 @@ fn the_time_of_day_means_nothing_to_leases(root: &Path) -> Result<(), String> {
 }
 
 fn the_next_leader_goes_on_with_the_time_that_was_noted(root: &Path) -> Result<(), String> {
-    // Minutes pass in long steps, which makes the network as slow.
+    // Time advances in large steps here, which raises network latency by as much.
     let patient = |options: &mut Options| {
         options.heartbeat = Duration::from_millis(500);
         options.election = (Duration::from_secs(2), Duration::from_secs(4));
@@ -155,12 +155,12 @@ fn the_next_leader_goes_on_with_the_time_that_was_noted(root: &Path) -> Result<(
     cluster.members[first].power_cut(&cluster.network).map_err(|error| error.to_string())?;
     let next = cluster.leader()?;
     let left = cluster.left(next, id)?;
-    // Seven hundred were left when they were noted, after five minutes.
+    // The checkpoint after five minutes recorded 700 remaining seconds.
     demand((before..=720).contains(&left), format_args!("{before} seconds were left under one leader, {left} under the next"))
 }
 
-/// Renews a lease until that fails once. Whoever needs a leader, as etcd's client does, is not served by a member
-/// that knows of none.
+/// Renews a lease until the first failure. With `needs_leader`, as in etcd's client, renewals are skipped while the member
+/// reports no leader.
 pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
     loop {
         let is_refused = needs_leader && handle.leadership().borrow().leader_id.is_none();
@@ -171,7 +171,7 @@ pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
     }
 }
 
-/// Writes until a stall that begins about now is over, and counts what is acknowledged.
+/// Writes for slightly longer than a stall lasts, and counts the acknowledged writes.
 async fn write(handle: Handle, pause: Duration, written: Arc<AtomicU64>) {
     let end = tokio::time::Instant::now() + Duration::from_millis(STALL_MS + 500);
     while tokio::time::Instant::now() < end {

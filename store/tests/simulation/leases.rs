@@ -16,13 +16,13 @@ use crate::check::leases::Lease;
 use crate::history::{Answer, Call, History, Key, Outcome, Step};
 use crate::trace::Trace;
 
-/// Keys of leases; those of other clients are smaller.
+/// The smallest key attached to a lease; other clients use smaller keys.
 const FIRST_KEY: Key = 1 << 16;
 
-/// All leases that were ever granted, by their keys.
+/// Every lease granted so far, by attached key.
 pub type Leases = Mutex<BTreeMap<Key, Lease>>;
 
-/// One client, until it dies.
+/// Runs one client until its task is dropped.
 pub async fn client(
     name: String,
     handle: Handle,
@@ -62,7 +62,7 @@ pub async fn client(
     }
 }
 
-/// Writes a key that goes with the lease. Its end is a request that nobody hears the answer of.
+/// Writes a key attached to the lease. The history models its expiry as a delete request that never gets a response.
 async fn bind(name: &str, handle: &Handle, history: &History, bound: Key, id: i64) {
     let put = Call { success: vec![Step::Put(bound, 1)], ..Call::default() };
     let number = history.begin(name, put);

@@ -25,41 +25,41 @@ use crate::history::Key;
 use crate::network::{Dialer, Network, host};
 use crate::trace::Trace;
 
-/// What outlives a member's runs.
+/// A simulated member's state that persists across restarts.
 pub struct Member {
-    /// Its number.
+    /// Index in the cluster.
     pub number: usize,
-    /// Its log's disk.
+    /// The simulated disk that holds the log.
     pub disk: Arc<Disk>,
-    /// What a watcher on it was told, over all its runs.
+    /// Messages received by the watcher of all keys, across restarts.
     pub watched: Arc<Mutex<Watched>>,
-    /// The same of one who wants [`ONE_KEY`] alone and no progress: it is parked most of the time.
+    /// Messages received by the watcher of [`ONE_KEY`], which requests no progress and is therefore usually parked.
     pub parked: Arc<Mutex<Watched>>,
     root: PathBuf,
-    /// How often it was started: each run has a folder of its own.
+    /// Number of the current run; each run has its own directory.
     run: u64,
     running: Option<Running>,
-    /// It is one of the cluster: it runs unless something keeps it from that.
+    /// Whether it is in the cluster's membership, and should run unless a fault prevents it.
     pub belongs: bool,
-    /// A bit on its disk turned: it may stop, but not go on with something else than it wrote.
+    /// A bit on its disk was flipped: it may stop, but must not continue with corrupt data.
     pub damaged: bool,
-    /// Its process stands still.
+    /// Whether its process is suspended.
     pub paused: bool,
-    /// Thousandths of the right speed of its clock.
+    /// Clock rate in thousandths of normal speed.
     pub speed: u64,
-    /// Thousandths of a millisecond that its clock did not move yet.
+    /// Microseconds not yet applied to its clock.
     owed: u64,
 }
 
 struct Running {
     runtime: Runtime,
     handle: Arc<Mutex<Option<Handle>>>,
-    /// Why it did not start.
+    /// The startup error, if any.
     refused: Arc<Mutex<Option<String>>>,
 }
 
 impl Member {
-    /// Whether its watchers were told all that they want up to a revision.
+    /// Whether both watchers have received all their events up to `revision`.
     pub fn has_told(&self, revision: i64) -> bool {
         let (all, one) = (self.watched.lock(), self.parked.lock());
         let told = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
@@ -68,7 +68,7 @@ impl Member {
         told(&all) == revision && last_of_one.is_none_or(|event| event.revision <= told(&one))
     }
 
-    /// One that never ran.
+    /// Creates a member without starting it.
     pub fn new(number: usize, disk: Disk, root: &Path) -> Self {
         let watcher =
             |who: &str| Arc::new(Mutex::new(Watched { name: format!("{who} on member {number}"), from: 2, messages: vec![] }));
@@ -88,28 +88,27 @@ impl Member {
         }
     }
 
-    /// Whether it runs.
     pub fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// The way to it, once it has started.
+    /// The store handle, once startup has finished.
     pub fn handle(&self) -> Option<Handle> {
         self.running.as_ref()?.handle.lock().clone()
     }
 
-    /// Why it did not start, if it didn't.
+    /// The startup error, if any.
     pub fn refused(&self) -> Option<String> {
         self.running.as_ref()?.refused.lock().clone()
     }
 
-    /// Whether it has stopped because of what it read, as only a damaged one may.
+    /// Whether it failed after a bit flip, which is the only acceptable reason to stop.
     pub fn gave_up(&self) -> bool {
         let failed = |handle: Handle| handle.failed().now_or_never().is_some();
         self.damaged && (self.refused().is_some_and(|why| why.contains("damaged")) || self.handle().is_some_and(failed))
     }
 
-    /// Where its files are, or where its next start finds them.
+    /// The data directory of the current run, or of the next one if it is stopped.
     pub fn data_dir(&self) -> PathBuf {
         self.folder(self.run)
     }
@@ -118,7 +117,7 @@ impl Member {
         self.root.join(run.to_string())
     }
 
-    /// Starts it; `then` is what its clients do.
+    /// Starts the member; `then` starts its clients.
     pub fn start(
         &mut self,
         mut options: Options,
@@ -157,7 +156,7 @@ impl Member {
         Ok(())
     }
 
-    /// Moves its clock by what a millisecond of the world is for it.
+    /// Runs the member for one simulated millisecond, scaled by its clock rate.
     pub fn step(&mut self) {
         if self.paused {
             return;
@@ -170,11 +169,11 @@ impl Member {
         }
     }
 
-    /// Ends it at once. What its disk did not sync is lost, and what its state machine did not flush.
+    /// Stops the member abruptly, losing unsynced log writes and unflushed state.
     pub fn power_cut(&mut self, network: &Network) -> std::io::Result<()> {
         let Some(running) = self.running.take() else { return Ok(()) };
         network.leave(self.number);
-        // An orderly end would flush, so what is there now is put aside first.
+        // Closing RocksDB would flush, so copy the files first.
         copy(&self.folder(self.run), &self.folder(self.run + 1))?;
         drop(running);
         std::fs::remove_dir_all(self.folder(self.run))?;
@@ -184,7 +183,7 @@ impl Member {
         Ok(())
     }
 
-    /// Lets a task run on it.
+    /// Spawns a task on the member's runtime; does nothing if it is stopped.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(running) = &self.running {
             running.runtime.spawn(task);
@@ -192,11 +191,11 @@ impl Member {
     }
 }
 
-/// How often a copy is begun again because RocksDB's own threads changed the folder meanwhile.
+/// Maximum attempts to copy a directory that RocksDB's background threads are changing.
 const COPIES_MAX: u32 = 1000;
 
-/// Copies a folder as a crash would leave it: as it was at one moment. RocksDB's threads may end a
-/// compaction between two files, and then the list of files and the files would not belong together.
+/// Takes a point-in-time copy of a directory, as a crash would leave it. Retries on changes, because a RocksDB compaction during
+/// the copy would make the MANIFEST and the SST files inconsistent.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     for _ in 0..COPIES_MAX {
         std::fs::create_dir_all(to)?;
@@ -216,7 +215,7 @@ fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::copy(from, to).map(drop)
 }
 
-/// The files that a start needs, each with its size and when it was written last.
+/// The files needed for startup, with their sizes and modification times.
 fn contents(folder: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
     let mut found = BTreeMap::new();
     let mut folders = vec![PathBuf::new()];
@@ -224,7 +223,7 @@ fn contents(folder: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime
         for file in std::fs::read_dir(folder.join(&below))? {
             let file = file?;
             let name = below.join(file.file_name());
-            // A file may be gone again before it is looked at.
+            // The file may have been deleted since it was listed.
             let Ok(about) = file.metadata() else { continue };
             if about.is_dir() {
                 folders.push(name);
@@ -236,7 +235,7 @@ fn contents(folder: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime
     Ok(found)
 }
 
-/// Notes whom the member follows.
+/// Records the member's leader changes in the trace.
 async fn follow(number: usize, handle: Handle, trace: Arc<Trace>) {
     let mut leadership = handle.leadership();
     loop {
@@ -249,7 +248,7 @@ async fn follow(number: usize, handle: Handle, trace: Arc<Trace>) {
     }
 }
 
-/// Watches one key or all, from where the last run was told everything.
+/// Watches one key or all keys, resuming after the last revision received in any run.
 async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, trace: Arc<Trace>) {
     loop {
         let next = {

@@ -30,7 +30,7 @@ const TRIALS: [(&str, Trial); 7] = [
     ("automatic compaction by revision", a_member_compacts_all_but_so_many_revisions),
 ];
 
-/// Runs them all.
+/// Runs all member trials.
 pub fn all() -> ExitCode {
     trial::run("members", &TRIALS)
 }
@@ -49,7 +49,7 @@ fn a_member_whose_purges_were_lost_comes_back_with_everything(root: &Path) -> Re
     let mut cluster = Cluster::start(root, 3, short_log)?;
     let leader = cluster.leader()?;
     let answers = purge_in_a_stall(&mut cluster, leader)?;
-    // Its state is far ahead of its log now.
+    // The leader's flushed state is far ahead of its durable log.
     cluster.power_cycle(leader)?;
     cluster.until("start", |cluster| cluster.members[leader].handle())?;
     all_have(&mut cluster, &answers)?;
@@ -61,7 +61,7 @@ fn short_log(options: &mut Options) {
     (options.flush_entries, options.keep_entries) = (20, 10);
 }
 
-/// Stalls the disk of the leader, and writes until it has been told to purge entries that the disk never had.
+/// Stalls the leader's disk and writes until the leader purges entries that were never synced.
 fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, String> {
     let disk = cluster.members[leader].disk.clone();
     *disk.stall_ms.lock() = STALL_MS;
@@ -73,7 +73,7 @@ fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, Str
     Ok(answers)
 }
 
-/// To leases a member that applies while the state's disk stalls is one that stands still: who looks at them waits for it.
+/// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop as a pause does.
 fn a_member_that_stood_still_ends_no_lease_that_is_held(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |_| {})?;
     let (held, forsaken) = (cluster.grant(0, 3)?, cluster.grant(0, 3)?);
@@ -105,13 +105,13 @@ fn a_member_that_returns_unseats_no_leader_unless_pre_vote_is_off(root: &Path) -
 
 fn a_write_to_a_leader_that_is_cut_off_goes_to_the_next_or_ends_as_unknown(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
-    // The first is away for many leases of a leader, the second for longer than a request may take.
+    // The first partition lasts many leader leases; the second exceeds the request timeout.
     for (away_ms, wanted) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
         let leader = cluster.leader()?;
         cut_off(&cluster, leader);
         let answers = write(&mut cluster, leader, 1, away_ms)?;
         cluster.network.mend();
-        // A call that began while the link was cut is given up after five seconds.
+        // A connection attempt that started during the partition times out after five seconds.
         cluster.pass(5000);
         let told = answers.revisions.lock().clone();
         demand(told == [wanted], format_args!("after {away_ms} ms the writer was told {told:?}"))?;
@@ -127,7 +127,7 @@ fn proposals_that_wait_share_syncs(root: &Path) -> Result<(), String> {
         *member.disk.stall_ms.lock() = 20;
         member.disk.syncs.store(0, Ordering::SeqCst);
     }
-    // No two come at the same time, and twenty while a disk syncs once.
+    // Writes arrive 1 ms apart, so twenty arrive during each sync.
     let answers = write(&mut cluster, leader, 300, 1)?;
     all_have(&mut cluster, &answers)?;
     let syncs: Vec<u64> = cluster.members.iter().map(|member| member.disk.syncs.load(Ordering::SeqCst)).collect();
@@ -147,7 +147,7 @@ fn a_member_compacts_all_but_so_many_revisions(root: &Path) -> Result<(), String
     Ok(())
 }
 
-/// Whether the first member reads at a revision, or says that it was compacted.
+/// Whether member 0 can read at `revision`; false if it is compacted.
 fn is_there(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
     let (handle, request) = (cluster.handle(0)?, pb::RangeRequest { key: "written".into(), revision, ..Default::default() });
     let read = async move {
@@ -166,13 +166,13 @@ fn cut_off(cluster: &Cluster, number: usize) {
     }
 }
 
-/// What writers were told so far, and how many they are.
+/// The write results received so far, and the number expected.
 struct Answers {
     revisions: Arc<Mutex<Vec<Result<i64, Error>>>>,
     writers: usize,
 }
 
-/// Lets writers come to a member with a pause after each; none waits for another.
+/// Starts concurrent puts on a member, `pause_ms` apart.
 fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) -> Result<Answers, String> {
     let answers = Answers { revisions: Arc::default(), writers };
     for _ in 0..writers {
@@ -186,7 +186,7 @@ fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) ->
     Ok(answers)
 }
 
-/// Each writer is told a revision of its own, and every member comes to the last of them.
+/// Checks that each write gets a distinct revision and that every member reaches the last one.
 fn all_have(cluster: &mut Cluster, answers: &Answers) -> Result<(), String> {
     cluster.until("answer to each writer", |_| (answers.revisions.lock().len() == answers.writers).then_some(()))?;
     let told: Result<BTreeSet<i64>, Error> = answers.revisions.lock().iter().cloned().collect();

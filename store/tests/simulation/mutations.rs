@@ -7,25 +7,25 @@ use crate::forgery::Forgery;
 /// An injected bug in the store, or in the machine under it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Injection {
-    /// By production code.
+    /// A bug in the production code.
     Store(InjectedBug),
-    /// The disks say that they synced, and did not.
+    /// The disks report successful syncs without making data durable.
     LyingDisks,
-    /// The network hands on what nobody has sent.
+    /// The network tampers with messages.
     Network(Forgery),
-    /// Until everything heals, the clocks run twice as fast as time, also in a world whose leases rely on them.
+    /// Until the healing phase, clocks run at double speed, even in runs that check leases.
     FastClocks,
 }
 
-/// One mistake, under a name, and how what finds it begins.
+/// A named injected bug and the checks expected to detect it.
 pub struct Mutation {
-    /// Its name.
+    /// The value for `--mutation`.
     pub name: &'static str,
-    /// What is wrong.
+    /// The bug to inject.
     pub made: Injection,
-    /// The checks of which one must find it.
+    /// Names of the checks, one of which must detect it.
     pub found_by: &'static [&'static str],
-    /// The seed that found it last: there the search begins, and goes on through all others.
+    /// The last seed known to detect it. The search starts there and wraps around.
     pub seed: u64,
 }
 
@@ -33,13 +33,12 @@ const fn store(name: &'static str, mistake: InjectedBug, found_by: &'static [&'s
     Mutation { name, made: Injection::Store(mistake), found_by, seed }
 }
 
-/// All of them.
 pub const MUTATIONS: [Mutation; 16] = [
     store("stale-read", InjectedBug::StaleRead, &["linearizability"], 1),
     store("skipped-event", InjectedBug::SkippedEvent, &["watch"], 1),
     store("repeated-event", InjectedBug::RepeatedEvent, &["watch"], 1),
     store("late-waking", InjectedBug::LateWaking, &["watch"], 1),
-    // openraft's own assertions are often the first to notice.
+    // openraft's own assertions often detect this one first.
     store("early-acknowledgement", InjectedBug::EarlyAcknowledgement, &["linearizability", "watch", "panic"], 21),
     store("purge-unflushed", InjectedBug::PurgeUnflushed, &["start", "panic"], 2),
     store("forwarded-twice", InjectedBug::ForwardedTwice, &["linearizability"], 1),
@@ -64,7 +63,7 @@ pub const MUTATIONS: [Mutation; 16] = [
     Mutation { name: "fast-clocks", made: Injection::FastClocks, found_by: &["lease"], seed: 1 },
 ];
 
-/// The mutation of a name.
+/// Looks up a mutation by name.
 pub fn named(name: &str) -> Option<&'static Mutation> {
     MUTATIONS.iter().find(|mutation| mutation.name == name)
 }

@@ -20,21 +20,20 @@ use crate::entropy::mix;
 use crate::forgery::{Forgery, Side, Tap};
 use crate::trace::Trace;
 
-/// Connections that wait to be taken by a member.
+/// Capacity of a member's accept queue.
 const ACCEPTED_MAX: usize = 64;
-/// How long a connection is tried over a link that is cut.
+/// Time until a connection attempt over a cut link fails.
 const UNANSWERED: Duration = Duration::from_secs(60);
 
-/// How slow the network is.
+/// One-way network delay.
 #[derive(Clone, Copy, Debug)]
 pub struct Latency {
-    /// At least.
+    /// Minimum delay.
     pub least_ms: u64,
-    /// And up to this much more.
+    /// Maximum additional jitter.
     pub spread_ms: u64,
 }
 
-/// The network.
 pub struct Network {
     seed: u64,
     latency: Latency,
@@ -52,24 +51,24 @@ struct Inner {
 }
 
 impl Network {
-    /// With nobody on it.
+    /// Creates a network with no members attached.
     pub fn new(seed: u64, latency: Latency, trace: Arc<Trace>) -> Arc<Self> {
         Arc::new(Self { seed, latency, trace, inner: Mutex::default(), forgery: OnceLock::new() })
     }
 
-    /// On all connections that are made from now on, it hands on something else than was sent.
+    /// Enables tampering on all subsequently opened connections.
     pub fn forge(&self, forgery: Forgery) {
         self.forgery.get_or_init(|| forgery);
     }
 
-    /// A member is there from now on; what comes in for it.
+    /// Attaches a member and returns its incoming connections.
     pub fn join(&self, member: usize) -> mpsc::Receiver<std::io::Result<Connection>> {
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
         self.inner.lock().entrances.insert(member, sender);
         receiver
     }
 
-    /// A member is gone. The others notice where the link still carries the news.
+    /// Detaches a member. Its peers receive connection resets over links that are not cut.
     pub fn leave(&self, member: usize) {
         let mut inner = self.inner.lock();
         inner.entrances.remove(&member);
@@ -80,7 +79,7 @@ impl Network {
         }
     }
 
-    /// Cuts a link in one direction, or mends it.
+    /// Cuts or restores one direction of a link.
     pub fn set_cut(&self, from: usize, to: usize, cut: bool) {
         let mut inner = self.inner.lock();
         if cut {
@@ -90,7 +89,7 @@ impl Network {
         };
     }
 
-    /// Mends all links.
+    /// Restores all links.
     pub fn mend(&self) {
         self.inner.lock().cut.clear();
     }
@@ -105,14 +104,14 @@ impl Network {
         }
     }
 
-    /// Streams of a link that have bytes under way bring them so much later, piece by piece; all others overtake them.
+    /// Delays a link's in-flight bytes by `by_ms`, then delivers one chunk per millisecond. Other streams overtake them.
     pub fn delay(&self, from: usize, to: usize, by_ms: u64) {
         for pipe in self.busy(from, to) {
             pipe.flow.lock().flying.iter_mut().zip(self.trace.now_ms() + by_ms..).for_each(|((due, _), later)| *due = later);
         }
     }
 
-    /// How many streams of a link have bytes under way that take longer than they should, and that somebody waits for.
+    /// Counts a link's streams that have delayed bytes in flight and still have a reader.
     pub fn late(&self, from: usize, to: usize) -> usize {
         let usual = self.trace.now_ms() + self.latency.least_ms + self.latency.spread_ms;
         let is_late = |flow: &Flow| !flow.abandoned && flow.flying.front().is_some_and(|(due, _)| *due > usual);
@@ -124,7 +123,7 @@ impl Network {
         self.inner.lock().pipes.values().filter(|pipe| (pipe.from, pipe.to) == (from, to) && has_bytes(pipe)).cloned().collect()
     }
 
-    /// Carries what is due.
+    /// Delivers all data that is due.
     pub fn deliver(&self) {
         let now = self.trace.now_ms();
         let inner = &mut *self.inner.lock();
@@ -154,8 +153,8 @@ impl Network {
         Ok(Box::new(Stream { reads: back, writes: there, side: Side::Caller, tap }))
     }
 
-    /// When something that is sent now arrives. Not drawn from a shared generator: how many pieces a
-    /// message is sent in must not matter to anything else.
+    /// The arrival time of data sent now. Avoids a shared random generator, so that the number of chunks in a message affects
+    /// nothing else.
     fn due(&self, pipe: u64) -> u64 {
         let now = self.trace.now_ms();
         let spread = mix(mix(self.seed, pipe), now) % (self.latency.spread_ms + 1);
@@ -165,13 +164,12 @@ impl Network {
 
 /// The network as one member sees it.
 pub struct Dialer {
-    /// The network.
     pub network: Arc<Network>,
-    /// The member.
+    /// Index of the dialing member.
     pub member: usize,
 }
 
-/// The host name under which a member is found.
+/// A member's host name on the simulated network.
 pub fn host(member: usize) -> String {
     format!("member-{member}")
 }
@@ -214,7 +212,7 @@ struct Flow {
     reader: Option<Waker>,
     ended: bool,
     reset: bool,
-    /// Nobody reads any more.
+    /// Whether the reading end has been dropped.
     abandoned: bool,
 }
 

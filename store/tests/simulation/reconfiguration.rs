@@ -12,9 +12,9 @@ use crate::member::Member;
 use crate::network::host;
 use crate::trace::Trace;
 
-/// The operator asks somebody else if there is no answer after this time.
+/// Request timeout, after which the operator retries on a random member.
 const PATIENCE_MS: u64 = 1500;
-/// Between two questions.
+/// Minimum interval between attempts.
 const PAUSE_MS: u64 = 100;
 
 /// One change of the membership.
@@ -22,7 +22,7 @@ const PAUSE_MS: u64 = 100;
 pub enum MemberChange {
     /// A member joins.
     Add(usize),
-    /// A member leaves for good.
+    /// A member is permanently removed.
     Remove(usize),
 }
 
@@ -34,22 +34,22 @@ impl MemberChange {
     }
 }
 
-/// What the operator wants, one after the other, and how far it is.
+/// Executes membership changes one at a time.
 #[derive(Default)]
 pub struct Operator {
-    /// What is left to do.
+    /// Pending changes, in order.
     pub wishes: Vec<MemberChange>,
-    /// What the member that was asked said: whether it is done.
+    /// Whether the current attempt succeeded; `None` until it completes.
     said: Arc<Mutex<Option<bool>>>,
     asked_ms: Option<u64>,
 }
 
 impl Operator {
-    /// Goes on; returns what has been done just now.
+    /// Advances the current change, and returns it if it has just completed.
     pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<MemberChange> {
         let wish = *self.wishes.first()?;
         if matches!(wish, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
-            // Who joins counts the members that it was told of, and must be there first.
+            // A joining member checks the member count against its initial cluster, so it must start before a removal.
             return None;
         }
         let now = trace.now_ms();
@@ -85,7 +85,7 @@ impl Operator {
     }
 }
 
-/// Asks one member; whether the wish is true.
+/// Requests a change through one member; returns whether it is in effect.
 async fn ask(handle: &Handle, wish: MemberChange, now_ms: u64, trace: &Trace) -> bool {
     let url = format!("http://{}:1", host(wish.member()));
     let found = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
@@ -100,7 +100,7 @@ async fn ask(handle: &Handle, wish: MemberChange, now_ms: u64, trace: &Trace) ->
     result.is_ok()
 }
 
-/// Whether a member knows that it was removed.
+/// Whether a member has detected its own removal.
 pub fn knows_of_removal(member: &Member) -> bool {
     member.handle().is_some_and(|handle| handle.removed().now_or_never().is_some())
 }

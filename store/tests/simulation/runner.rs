@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 use crate::mutations::{MUTATIONS, Mutation};
 use crate::{checker_tests, entropy, world};
 
-/// Seeds that are run twice, to see that the second run is the first.
+/// Number of seeds that are run twice to check determinism.
 const TWICE: u64 = 20;
-/// Seeds in which a mistake must be found.
+/// Number of seeds within which an injected bug must be detected.
 const MUTATION_SEEDS: u64 = 200;
-/// A run that takes longer has got stuck.
+/// Wall-clock timeout of one run.
 const STUCK: Duration = Duration::from_secs(300);
 
 static PANICKED: AtomicBool = AtomicBool::new(false);
 
-/// Runs one seed here.
+/// Runs one seed in this process.
 pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode {
     entropy::begin(seed);
     let report_panic = std::panic::take_hook();
@@ -41,7 +41,7 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
     }
     let panicked = PANICKED.load(Ordering::SeqCst).then(|| "panic: a member panicked".to_owned());
     let error = match report.error {
-        // A member that panics stands still, which is why there is no agreement.
+        // A panicked member stops making progress, so report the panic rather than the failure to converge.
         Some(silence) if silence.starts_with("agreement") => panicked.or(Some(silence)),
         error => error.or(panicked),
     };
@@ -57,7 +57,7 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
     }
 }
 
-/// A folder in memory if there is one, for what RocksDB writes.
+/// A directory for RocksDB's files, on tmpfs if available.
 pub fn folder() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
@@ -79,7 +79,7 @@ pub fn many(seeds: u64) -> ExitCode {
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Makes each mistake in one seed after the other until the right check finds it.
+/// Injects each bug into successive seeds until an expected check detects it.
 pub fn mutations() -> ExitCode {
     checker_tests::all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
@@ -105,7 +105,7 @@ fn find(mutation: &Mutation) -> Option<(u64, &'static str)> {
     })
 }
 
-/// Does something for the numbers from 1 on, as many at a time as there are processors.
+/// Runs `work` for `1..=upto`, with one thread per CPU.
 fn side_by_side(upto: u64, work: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(1);
     let worker = || {

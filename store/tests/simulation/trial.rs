@@ -8,16 +8,16 @@ use parking_lot::Mutex;
 
 use crate::{entropy, runner};
 
-/// Of all trials.
+/// The seed shared by all trials.
 pub const SEED: u64 = 1;
 
-/// It gets a folder, and says what does not hold.
+/// A trial takes a working directory and returns an error that describes the failed check.
 pub type Trial<E = String> = fn(&Path) -> Result<(), E>;
 
-/// What was said by tasks that panicked. A trial takes out what it expects.
+/// Panic messages from tasks. A trial removes the ones that it expects.
 pub static PANICS: Mutex<Vec<String>> = Mutex::new(vec![]);
 
-/// Runs the trials of a subject.
+/// Runs the trials and prints each result, prefixed with `subject`.
 pub fn run<E: Display>(subject: &str, trials: &[(&str, Trial<E>)]) -> ExitCode {
     entropy::begin(SEED);
     std::panic::set_hook(Box::new(|panic| PANICS.lock().push(panic.to_string())));
@@ -38,7 +38,7 @@ pub fn run<E: Display>(subject: &str, trials: &[(&str, Trial<E>)]) -> ExitCode {
     code
 }
 
-/// Fails with these words unless it holds.
+/// Returns `otherwise` as an error unless `holds` is true.
 pub fn demand(holds: bool, otherwise: impl Display) -> Result<(), String> {
     if holds { Ok(()) } else { Err(otherwise.to_string()) }
 }

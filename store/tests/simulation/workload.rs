@@ -15,11 +15,11 @@ use rand::rngs::StdRng;
 
 use crate::history::{Answer, Call, History, Value};
 
-/// One client, until it dies.
+/// Runs one client until its task is dropped.
 pub async fn client(name: String, handle: Handle, history: Arc<History>, mut random: StdRng, pause_ms: u64) {
     let mut next: Value = random.random::<u32>().into();
     next <<= 16;
-    // For conditions that often hold.
+    // Earlier results, used to generate comparisons that often succeed.
     let mut seen = Seen::new();
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(0..=pause_ms))).await;

@@ -28,14 +28,14 @@ use crate::reconfiguration::{MemberChange, Operator, knows_of_removal};
 use crate::trace::Trace;
 use crate::workload;
 
-/// When faults begin, and end.
+/// Start and end of the fault injection window.
 const FAULTS_MS: (u64, u64) = (1000, 6500);
-/// Clients go on for this long once everything is whole.
+/// How long clients keep running after all faults are healed.
 const CALM_MS: u64 = 800;
-/// Then the cluster has this long to agree.
+/// Timeout for the cluster to converge after the clients stop.
 const AGREE_MS: u64 = 20_000;
 
-/// What a seed decides before anything happens.
+/// The parameters of a run, derived from its seed.
 #[derive(Debug)]
 struct Plan {
     members: usize,
@@ -45,7 +45,7 @@ struct Plan {
     pause_ms: u64,
     flush_entries: u64,
     keep_entries: u64,
-    /// Whether clocks may go wrong; then nothing can be said of leases.
+    /// Whether clocks may drift, in which case leases are not tested.
     clocks: bool,
     schedule: Schedule,
     /// Whether history is compacted.
@@ -65,7 +65,7 @@ impl Plan {
         let mut plan = Self {
             members,
             latency: Latency {
-                // Now and then a round trip takes longer than heartbeats are apart.
+                // Occasionally make a round trip longer than the heartbeat interval.
                 least_ms: if random.random_bool(0.1) { random.random_range(25..45) } else { random.random_range(1..4) },
                 spread_ms: random.random_range(0..8),
             },
@@ -81,7 +81,7 @@ impl Plan {
             grows: false,
         };
         if members == 1 {
-            // Nobody else has what a turned bit takes, and nobody can leave.
+            // A single member has no replica to survive a bit flip, and cannot be removed.
             return plan;
         }
         if random.random_bool(0.25) {
@@ -94,7 +94,6 @@ impl Plan {
     }
 }
 
-/// The world.
 pub struct World {
     seed: u64,
     plan: Plan,
@@ -105,21 +104,21 @@ pub struct World {
     history: Arc<History>,
     leases: Arc<Leases>,
     past: Arc<Mutex<Past>>,
-    /// Clients ask nothing more.
+    /// Set to stop all clients.
     closed: Arc<AtomicBool>,
 }
 
-/// What a run found.
+/// The result of a run.
 pub struct Report {
-    /// What is wrong; none if all checks hold.
+    /// The failure; `None` if all checks passed.
     pub error: Option<String>,
-    /// What happened.
+    /// The event log.
     pub trace: String,
-    /// A line about how much happened.
+    /// One line with the request counts and the final revision.
     pub summary: String,
 }
 
-/// Runs a seed, with files below a folder.
+/// Runs a seed, storing files under `root`.
 pub fn run(seed: u64, mistake: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
     match mistake {
@@ -173,7 +172,7 @@ impl World {
         let first = self.plan.members;
         let known = if member < first { first } else { member + 1 };
         options.initial_cluster = (0..known).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
-        // Otherwise nothing changes before everybody has been well for five seconds.
+        // Otherwise membership changes require the members to have been healthy for several seconds.
         options.strict_reconfig_check = false;
         if member >= first {
             options.initial_cluster_state = ClusterState::Existing;
@@ -232,7 +231,7 @@ impl World {
         let now = self.trace.tick();
         clock::set(now);
         self.network.deliver();
-        // Nobody is always the first.
+        // Vary which member runs first.
         let first = usize::try_from(mix(self.seed, now) % 64).unwrap_or(0);
         let many = self.members.len();
         for turn in 0..many {
@@ -241,7 +240,7 @@ impl World {
         self.reconfigure()
     }
 
-    /// The operator goes on. A member that was added starts, one that hears of its removal ends.
+    /// Steps the operator, starts an added member and stops members that have detected their removal.
     fn reconfigure(&mut self) -> Result<(), String> {
         if !self.plan.grows {
             return Ok(());
@@ -286,13 +285,13 @@ impl World {
         Ok(())
     }
 
-    /// Everything is whole again. A member whose disk failed is started again.
+    /// Repairs all faults and restarts members whose disk failed.
     fn heal(&mut self) -> Result<(), String> {
         self.trace.note(format_args!("everything heals"));
         self.network.mend();
         for number in 0..self.members.len() {
             let was_broken = self.members[number].disk.broken.load(Ordering::SeqCst);
-            // One that joined while nobody answered is started again as well.
+            // Also restart a joining member that failed to start because no peer responded.
             if was_broken || number >= self.plan.members && self.members[number].refused().is_some() {
                 self.happen(&Fault::PowerCut(number))?;
             }
@@ -304,7 +303,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all members hold the same and have told their watchers.
+    /// Waits until all members reach the same revision and their watchers have caught up.
     fn agree(&mut self) -> Result<i64, String> {
         let deadline = self.trace.now_ms() + AGREE_MS;
         while self.trace.now_ms() < deadline {
@@ -344,7 +343,7 @@ impl World {
         }
     }
 
-    /// The hash of all that each member has; nothing of one that tells none.
+    /// Each member's KV hash; `None` for a member that returns none.
     fn hashes(&mut self) -> Result<Vec<Option<pb::HashKvResponse>>, String> {
         let mut asked = vec![];
         for member in self.members.iter().filter(|member| member.belongs && !member.gave_up()) {
@@ -403,7 +402,7 @@ impl Clients {
     }
 }
 
-/// Until clients ask nothing more.
+/// Runs `client` until `closed` is set.
 async fn until(closed: Arc<AtomicBool>, client: impl Future<Output = ()>) {
     let end = async {
         while !closed.load(Ordering::SeqCst) {

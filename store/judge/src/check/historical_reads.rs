@@ -5,25 +5,23 @@ use std::collections::BTreeMap;
 use super::watch::States;
 use crate::history::{Entry, Key};
 
-/// What one read of all keys at a revision of the past got; none if it was refused as compacted.
+/// A read of all keys at a past revision.
 #[derive(Clone, Debug)]
 pub struct HistoricalRead {
-    /// The revision that it asked for.
     pub revision: i64,
-    /// The keys that it found.
+    /// The keys returned; `None` if the read was rejected as compacted.
     pub found: Option<BTreeMap<Key, Entry>>,
 }
 
-/// What clients did with the past.
+/// The historical reads and compactions of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Past {
-    /// All reads.
     pub looks: Vec<HistoricalRead>,
-    /// The highest revision up to which anyone asked for compaction, answered or not.
+    /// The highest revision in any compaction request, acknowledged or not.
     pub compacted: i64,
 }
 
-/// Checks all reads against what is known of each revision.
+/// Checks all reads against the known state at each revision.
 pub fn check(past: &Past, states: &States) -> Result<(), String> {
     for look in &past.looks {
         let revision = look.revision;

@@ -10,7 +10,8 @@ use super::model::Model;
 use super::watch::{Event, Truth};
 use crate::history::{Key, Operation, Outcome, Step, Value};
 
-/// The history with an answer to every request that counts. `truth` has no gap, and reaches as far as any answer.
+/// Returns the history with each indeterminate request either given a response or dropped. `truth` must have no gaps and cover
+/// the revision of every response.
 pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, String> {
     let (mut settled, mut open): (Vec<_>, Vec<_>) = history.iter().cloned().partition(|operation| operation.end.is_some());
     let writers: BTreeMap<i64, &Operation> =
@@ -29,12 +30,12 @@ pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, St
             fits(writer).ok_or_else(|| format!("watchers received {events:?}, which does not match {writer:?}"))?;
             last_begin = last_begin.max(writer.begin);
         } else {
-            // Values are written once, so that only removals can be taken for each other: of these the earliest will do.
+            // Values are unique, so only deletes are ambiguous, and the earliest matching one suffices.
             let mut free = open.iter().enumerate().filter(|(_, operation)| may_have_made(operation, events, &puts));
             let found = free.find_map(|(place, operation)| Some((place, fits(operation)?)));
             let (place, answer) = found.ok_or_else(|| format!("watchers received {events:?}, which no request caused"))?;
             let Operation { call, begin, .. } = open.remove(place);
-            // It comes after the writers of earlier revisions anyway; so the search does not carry it along until then.
+            // The request must follow the writers of earlier revisions. Delaying its start keeps it out of the search until then.
             settled.push(Operation { call, begin: begin.max(last_begin), end: Some((u64::MAX, answer)) });
         }
         model = wanted;
@@ -42,7 +43,7 @@ pub fn settle(history: &[Operation], truth: &Truth) -> Result<Vec<Operation>, St
     Ok(settled)
 }
 
-/// The revision that a request made, as its answer says.
+/// The revision that a request created, according to its response.
 fn written(operation: &Operation) -> Option<i64> {
     let (_, answer) = operation.end.as_ref()?;
     answer.outcomes.iter().any(|outcome| matches!(outcome, Outcome::Put | Outcome::Deleted(1..))).then_some(answer.revision)
@@ -59,7 +60,7 @@ fn after(model: &Model, revision: i64, events: &[Event]) -> Model {
     Model { revision, entries }
 }
 
-/// Whether it writes a key of these events, and none of its values was heard of at another revision.
+/// Whether the operation writes the first event's key, and none of its values was observed at another revision.
 fn may_have_made(operation: &Operation, events: &[Event], puts: &BTreeMap<(Key, Value), i64>) -> bool {
     let Some(event) = events.first() else { return false };
     let steps = || operation.call.success.iter().chain(&operation.call.failure);
@@ -112,9 +113,9 @@ mod tests {
         }
     }
 
-    /// The search alone would try every choice of a hundred among three hundred before it refuses.
+    /// On its own, the search would try every choice of 100 out of 300 requests before failing.
     #[test]
-    fn a_stale_read_is_found_behind_hundreds_of_requests_without_an_answer() {
+    fn stale_read_is_detected_despite_hundreds_of_indeterminate_requests() {
         let mut story = Story::default();
         (0..300).for_each(|_| story.asked(single(Step::Delete(0))));
         for value in 0..100 {
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_whose_value_is_heard_later_is_not_used_up_for_a_removal() {
+    fn request_whose_put_appears_later_is_not_matched_to_a_delete() {
         let mut story = Story::default();
         let either =
             Call { transaction: true, compares: vec![(0, 0)], success: vec![Step::Put(0, 2)], failure: vec![Step::Delete(0)] };
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_refused_that_nobody_had_asked_for_when_it_was_read() {
+    fn write_observed_before_its_request_is_a_violation() {
         let mut story = Story::default();
         story.done(&single(Step::Put(0, 1)));
         story.answered(single(Step::Get(0)));
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_refused_that_was_done_twice_or_heard_otherwise_than_it_was_answered() {
+    fn duplicate_write_or_mismatched_event_is_a_violation() {
         let mut story = Story::default();
         story.asked(single(Step::Put(0, 1)));
         story.done(&single(Step::Put(0, 1)));

@@ -9,15 +9,14 @@ use crate::history::Key;
 /// A lease with one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// How long it lives.
     pub ttl_ms: u64,
-    /// When the last renewal that was answered, or the grant, was asked for.
+    /// When the last acknowledged renewal, or the grant, was sent.
     pub renewed_ms: u64,
-    /// The client takes it back itself, so that it may end at any time.
+    /// The client revokes the lease, so it may end at any time.
     pub revoked: bool,
 }
 
-/// Checks when the keys of leases were seen to go.
+/// Checks that no watcher saw a leased key deleted before its TTL had elapsed.
 pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<(), String> {
     for message in watched.iter().flat_map(|watched| &watched.messages) {
         for event in message.events.iter().filter(|event| event.entry.is_none()) {

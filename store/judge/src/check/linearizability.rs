@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use super::model::Model;
 use crate::history::{Answer, Operation, Step};
 
-/// Searches the order; an error says where the search got stuck.
+/// Searches for a linearization. The error describes where the search got stuck.
 pub fn check(history: &[Operation]) -> Result<(), String> {
     let mut search = Search::new(history);
     let mut path: Vec<Point> = Vec::new();
@@ -39,14 +39,14 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     Ok(())
 }
 
-/// A place in the search: what was put in order so far, and what the store is then.
+/// A search state: the requests linearized so far and the resulting model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Point {
-    /// All answered requests before this one are in order,
+    /// All completed requests before this index are linearized.
     first: usize,
-    /// and these after it,
+    /// Completed requests after `first` that are already linearized.
     early: BTreeSet<usize>,
-    /// and these that were never answered.
+    /// Indeterminate requests that are linearized.
     unanswered: BTreeSet<usize>,
     model: Model,
 }
@@ -60,7 +60,7 @@ enum Next {
 
 struct Search<'a> {
     answered: Vec<(&'a Operation, u64, &'a Answer)>,
-    /// The lowest revision in any answer from a place on.
+    /// For each index, the lowest revision in any response from that index on.
     lowest: Vec<i64>,
     unanswered: Vec<&'a Operation>,
     seen: HashSet<Point>,
@@ -73,7 +73,7 @@ impl<'a> Search<'a> {
         for operation in history {
             match &operation.end {
                 Some((end, answer)) => answered.push((operation, *end, answer)),
-                // A read that nobody heard the answer of tells nothing.
+                // A read without a response constrains nothing.
                 None if operation.call.success.iter().chain(&operation.call.failure).any(writes) => unanswered.push(operation),
                 None => {}
             }
@@ -86,11 +86,12 @@ impl<'a> Search<'a> {
         Self { answered, lowest, unanswered, seen: HashSet::new() }
     }
 
-    /// What may come next: begun before anything that is left was answered, and with the answer that was given.
+    /// The requests that may be linearized next: invoked before any remaining request completed, and consistent with their
+    /// response.
     ///
-    /// A request whose answer fits comes now and has no alternative: an answer names the revision, so that one which changes
-    /// nothing fits nowhere else, and no other write may take the revision of one that changes something. Only where none
-    /// fits, one of those without an answer was carried out, and only one that changes something can matter.
+    /// A request whose response matches is the only candidate. Responses carry the revision, so a read fits at no other revision,
+    /// and no other request may take a write's revision. Indeterminate requests are tried only if nothing matches, and only if
+    /// they change the state.
     fn candidates(&self, point: &Point) -> Vec<Next> {
         if self.is_too_far(point) {
             return vec![];
@@ -109,7 +110,7 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        // What changes nothing keeps the revision, and so is the least.
+        // Reads keep the revision, so they sort before writes.
         if let Some((_, number, _)) = fitting.iter().filter(|(.., begin)| *begin < first_end).min() {
             return vec![Next::Answered(*number)];
         }
@@ -121,7 +122,7 @@ impl<'a> Search<'a> {
         open.filter(|(_, operation)| changes(&point.model, operation)).map(|(number, _)| Next::Unanswered(number)).collect()
     }
 
-    /// Whether something is left whose answer names a revision that is over. Revisions only grow.
+    /// Whether a remaining response has a revision that the model has already passed. Revisions only increase.
     fn is_too_far(&self, point: &Point) -> bool {
         let behind = point.early.last().map_or(point.first, |last| last + 1);
         let mut between = (point.first..behind).filter(|number| !point.early.contains(number));

@@ -12,8 +12,8 @@ pub mod watch;
 use self::historical_reads::Past;
 use self::watch::{Truth, Watched};
 
-/// Checks watchers of all keys and of one, each by itself and against each other, and reads of the past against them.
-/// Returns what they say happened.
+/// Checks the all-key and single-key watchers individually and against each other, then checks the historical reads against them.
+/// Returns the merged event history.
 pub fn heard(of_all: &[Watched], of_one_key: &[Watched], past: &Past) -> Result<Truth, String> {
     let told = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
     let truth = watch::merge(&told);

@@ -9,7 +9,6 @@ use crate::history::{Answer, Call, Entry, Key, Outcome, Step};
 pub struct Model {
     /// The last revision.
     pub revision: i64,
-    /// The keys that are there.
     pub entries: BTreeMap<Key, Entry>,
 }
 
@@ -21,7 +20,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Does what is asked, at one revision.
+    /// Executes a request atomically, creating at most one revision.
     pub fn run(&mut self, call: &Call) -> Answer {
         let modified = |key: &Key| self.entries.get(key).map_or(0, |entry| entry.modified);
         let succeeded = call.compares.iter().all(|(key, revision)| modified(key) == *revision);

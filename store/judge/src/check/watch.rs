@@ -5,55 +5,52 @@ use std::ops::RangeInclusive;
 
 use crate::history::{Entry, Key};
 
-/// The key of watchers that want one.
+/// The key that single-key watchers watch.
 pub const ONE_KEY: Key = 0;
 
-/// What happened to a key.
+/// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The key.
     pub key: Key,
-    /// What it is now; none if it was removed.
+    /// The new entry; `None` for a delete.
     pub entry: Option<Entry>,
-    /// The revision.
     pub revision: i64,
-    /// What it was before.
+    /// The entry before the change (`prev_kv`).
     pub previous: Option<Entry>,
 }
 
 /// One message to a watcher.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
-    /// When it came, by the clock of the world.
+    /// Arrival time on the run's global clock.
     pub at_ms: u64,
-    /// The revision that it speaks for: everything up to it has been told.
+    /// All events up to this revision have been delivered.
     pub revision: i64,
-    /// Events; none is a bookmark.
+    /// Empty for a bookmark.
     pub events: Vec<Event>,
-    /// The watch ended because what it asked for was compacted, up to this revision.
+    /// The watch was cancelled because history up to `revision` was compacted.
     pub compacted: bool,
 }
 
-/// What one watcher was told, since a revision.
+/// The messages that one watcher received.
 #[derive(Clone, Debug, Default)]
 pub struct Watched {
-    /// Who it was.
+    /// Identifies the watcher in error messages.
     pub name: String,
-    /// The first revision that it asked for.
+    /// The start revision.
     pub from: i64,
-    /// All messages, over however many connections, members and restarts.
+    /// All messages, across connections, members and restarts.
     pub messages: Vec<Message>,
 }
 
 /// All events of a history, revision by revision.
 pub type Truth = BTreeMap<i64, Vec<Event>>;
 
-/// What a watcher says happened.
+/// The history as observed by one watcher.
 #[derive(Clone, Debug, Default)]
 pub struct Told {
-    /// Events.
     pub events: Truth,
-    /// Revisions that it was never told of because they were compacted.
+    /// Revisions that the watcher missed because they were compacted.
     pub lost: Vec<RangeInclusive<i64>>,
 }
 
@@ -63,10 +60,10 @@ impl Told {
     }
 }
 
-/// All keys at each revision; none where what was there before is not known.
+/// All keys at each revision; `None` after a gap in the history.
 pub type States = BTreeMap<i64, Option<BTreeMap<Key, Entry>>>;
 
-/// Checks one watcher by itself; returns what it says happened.
+/// Checks one watcher in isolation and returns the history that it observed.
 pub fn check(watched: &Watched) -> Result<Told, String> {
     let wrong = |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
     let mut result = Told::default();
@@ -102,7 +99,7 @@ pub fn check(watched: &Watched) -> Result<Told, String> {
     Ok(result)
 }
 
-/// What all watchers together say; of two who differ in nothing but a previous value that one lacks, the other.
+/// Merges the histories of all watchers. For each revision, keeps the version with the most previous values.
 pub fn merge(told: &[Told]) -> Truth {
     let known = |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
     let mut truth = Truth::new();
@@ -115,7 +112,7 @@ pub fn merge(told: &[Told]) -> Truth {
     truth
 }
 
-/// Whether two say the same. A previous value that was compacted may be missing.
+/// Whether two event lists match. A previous value that was compacted may be missing.
 fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
     let same = |(one, truth): (&Event, &Event)| {
         let without = one.previous.is_none() && one.revision <= compacted;
@@ -124,8 +121,8 @@ fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
     one.len() == truth.len() && one.iter().zip(truth).all(same)
 }
 
-/// Checks that a watcher was told everything that is true up to where it came, and nothing else.
-/// `compacted`: the highest revision up to which compaction was ever asked for.
+/// Checks that a watcher received exactly the events in `truth`, up to its last revision. `compacted` is the highest revision in
+/// any compaction request.
 pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i64) -> Result<(), String> {
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in truth.range(watched.from..=upto.max(watched.from)).filter(|(revision, _)| **revision <= upto) {
@@ -144,7 +141,7 @@ pub fn check_against(watched: &Watched, told: &Told, truth: &Truth, compacted: i
     }
 }
 
-/// Checks that a watcher of [`ONE_KEY`] was told what is true of it up to where it came, and nothing else.
+/// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last revision.
 pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
     let told = check(watched)?;
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
@@ -158,12 +155,12 @@ pub fn check_one_key(watched: &Watched, truth: &Truth) -> Result<(), String> {
     Ok(())
 }
 
-/// Replays a whole history from its beginning: no revision is skipped but those that every watcher lost to compaction, and
-/// each previous value is right. Returns what was there at each revision.
+/// Replays the history and checks that each previous value is correct and no revision is missing, unless every watcher lost it to
+/// compaction. Returns the state at each revision.
 pub fn check_history(truth: &Truth, told: &[Told], compacted: i64) -> Result<States, String> {
     let mut entries: BTreeMap<Key, Entry> = BTreeMap::new();
     let mut states = States::from([(1, Some(entries.clone()))]);
-    // After a gap, only of these keys is known what they are.
+    // After a gap, only the state of these keys is known.
     let mut known: Option<BTreeSet<Key>> = None;
     let mut expected = 2;
     for (revision, events) in truth {

@@ -19,18 +19,18 @@ pub use self::write::Writer;
 /// Why a file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The disk refused, or the file ends too early.
+    /// An I/O error, or the file is truncated.
     #[error("cannot read or write the database")]
     Io(#[from] std::io::Error),
-    /// No page describes a file of this format.
+    /// The file has no valid meta page.
     #[error("not a bbolt database file")]
     Foreign,
-    /// A page cannot be what was written.
+    /// A page is corrupt.
     #[error("page {page} of the database is damaged: {what}")]
     Damaged {
-        /// Its number.
+        /// The page ID.
         page: u64,
-        /// What is wrong with it.
+        /// Description of the corruption.
         what: &'static str,
     },
 }

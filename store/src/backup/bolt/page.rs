@@ -5,56 +5,56 @@
 
 use std::ops::Range;
 
-/// Bytes of a page that is written.
+/// Page size of the files that this module writes.
 pub const PAGE_BYTES: usize = 4096;
-/// Bytes before the elements.
+/// Size of the page header in bytes.
 pub const HEAD: usize = 16;
-/// Bytes of an element, without its key and value.
+/// Size of an element header in bytes, excluding its key and value.
 const ELEMENT: usize = 16;
-/// Says that the rest of the description is one.
+/// Identifies a bbolt meta page.
 const MAGIC: u32 = 0xED0C_DAED;
-/// The only layout that bbolt has had.
+/// The only format version that bbolt has used.
 const VERSION: u32 = 2;
-/// Bytes of a description, before its checksum.
+/// Size of the meta fields in bytes, excluding the checksum.
 const DESCRIPTION: usize = 56;
 
-/// What a page is.
+/// The page type flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Leads to other pages.
+    /// References child pages.
     Branch = 0x01,
-    /// Has keys and values.
+    /// Holds keys and values.
     Leaf = 0x02,
-    /// Describes the file.
+    /// Holds the file's metadata.
     Meta = 0x04,
-    /// Names pages that nobody uses.
+    /// The freelist of unused pages.
     Free = 0x10,
 }
 
-/// What describes a file: one of its first two pages.
+/// A meta page: one of the first two pages of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Bytes of a page.
+    /// Page size in bytes.
     pub page_bytes: u32,
-    /// The page where the tree of buckets begins.
+    /// Root page of the tree of buckets.
     pub root: u64,
-    /// The page with those that nobody uses.
+    /// ID of the freelist page.
     pub free: u64,
-    /// Pages of the file.
+    /// Number of pages in the file.
     pub pages: u64,
-    /// Counts transactions: the greater of two descriptions is the one that holds.
+    /// Transaction ID. The meta page with the higher ID is current.
     pub transaction: u64,
 }
 
 impl Meta {
-    /// As a page.
+    /// Encodes the meta page, without padding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut page = head(self.transaction % 2, Kind::Meta, 0, 0);
         for number in [MAGIC, VERSION, self.page_bytes, 0] {
             page.extend_from_slice(&number.to_le_bytes());
         }
-        // The second is the root's sequence, which etcd does not use.
+        // The zero is the root bucket's sequence number, which etcd does not use.
         for number in [self.root, 0, self.free, self.pages, self.transaction] {
             page.extend_from_slice(&number.to_le_bytes());
         }
@@ -62,7 +62,7 @@ impl Meta {
         page
     }
 
-    /// From the beginning of a page, if it is sound.
+    /// Decodes a meta page; `None` if its magic number, version or checksum is wrong.
     #[must_use]
     pub fn decode(page: &[u8]) -> Option<Self> {
         let description = page.get(HEAD..HEAD + DESCRIPTION)?;
@@ -81,12 +81,12 @@ impl Meta {
     }
 }
 
-/// FNV-1a, by which bbolt knows a whole description from half a one.
+/// FNV-1a, which bbolt uses to detect a torn meta page.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// The beginning of a page.
+/// Encodes a page header. `more` is the number of overflow pages.
 #[must_use]
 pub fn head(id: u64, kind: Kind, count: u16, more: u32) -> Vec<u8> {
     let mut head = id.to_le_bytes().to_vec();
@@ -104,22 +104,22 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().map(|chunk| u32::from_le_bytes(*chunk))
 }
 
-/// A number of eight bytes, if they are all there.
+/// Reads a little-endian `u64` at offset `at`; `None` if out of bounds.
 #[must_use]
 pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     bytes.get(at..)?.first_chunk().map(|chunk| u64::from_le_bytes(*chunk))
 }
 
-/// How many pages belong to a page, itself not counted.
+/// The number of overflow pages that follow a page.
 #[must_use]
 pub fn more(page: &[u8]) -> Option<u32> {
     u32_at(page, 12)
 }
 
-/// A key in a leaf.
+/// A key-value pair in a leaf page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Whether the value says where another tree begins.
+    /// Whether the value is a bucket header.
     pub is_bucket: bool,
     /// Never empty.
     pub key: &'a [u8],
@@ -127,20 +127,20 @@ pub struct Entry<'a> {
     pub value: &'a [u8],
 }
 
-/// What is in a page of a tree.
+/// The contents of a branch or leaf page.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Node<'a> {
-    /// The pages below, in order.
+    /// Child page IDs, in key order.
     Branch(Vec<u64>),
     /// Keys and values.
     Leaf(Vec<Entry<'a>>),
 }
 
-/// Reads a page of a tree with all that belongs to it; an error says what is wrong.
+/// Decodes a branch or leaf page, including its overflow pages. The error describes the corruption.
 pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
     const SHORT: &str = "it is truncated";
     let (kind, count) = (u16_at(page, 8).ok_or(SHORT)?, usize::from(u16_at(page, 10).ok_or(SHORT)?));
-    // Where the next key may begin: bbolt lays them one behind the other, and so the same bytes cannot be read twice.
+    // The minimum offset of the next key. bbolt stores keys consecutively, and enforcing this prevents overlapping entries.
     let mut from = HEAD + count * ELEMENT;
     let mut next = |element: usize, place: usize, key: u32, value: u32| -> Option<(&[u8], &[u8])> {
         let begin = element.checked_add(usize::try_from(u32_at(page, element + place)?).ok()?)?;
@@ -170,35 +170,35 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
     Err("it is neither a branch nor a leaf page")
 }
 
-/// A page of a tree in the making.
+/// A branch or leaf page under construction.
 #[derive(Debug)]
 pub struct Draft {
     kind: Kind,
     elements: Vec<Element>,
-    /// Keys and values, one behind the other.
+    /// Concatenated keys and values.
     data: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Element {
-    /// For a branch the page below, for a leaf whether it is a bucket.
+    /// In a branch, the child page ID. In a leaf, 1 for a bucket.
     says: u64,
     key_bytes: usize,
     value_bytes: usize,
 }
 
 impl Draft {
-    /// An empty one.
+    /// Creates an empty page of the given type.
     #[must_use]
     pub fn new(kind: Kind) -> Self {
         Self { kind, elements: vec![], data: vec![] }
     }
 
-    /// Adds an element, greater than those before: for a branch `says` is the page below, for a leaf 1 makes it a bucket.
-    /// Returns a draft that is full.
+    /// Appends an element; keys must be in ascending order. `says` is the child page ID in a branch, or 1 for a bucket in a leaf.
+    /// Returns the completed page if the element starts a new one.
     ///
-    /// No page is closed with fewer than two elements, as in bbolt's own files: long ones fill several pages better together.
-    /// And no branch is left with one, which bbolt, who may change the file later, takes for granted.
+    /// As in bbolt's own files, a completed page has at least two elements, so that large ones share overflow pages. A new branch
+    /// also starts with two, because bbolt assumes that minimum when it modifies the file.
     pub fn add(&mut self, says: u64, key: &[u8], value: &[u8]) -> Option<Self> {
         let bytes = HEAD + (self.elements.len() + 1) * ELEMENT + self.data.len() + key.len() + value.len();
         let full = match self.kind {
@@ -212,7 +212,7 @@ impl Draft {
         full
     }
 
-    /// Leaves the last element and returns what comes before it.
+    /// Splits off and returns all elements except the last.
     fn cut(&mut self) -> Self {
         let last = self.elements.split_off(self.elements.len() - 1);
         let bytes: usize = last.iter().map(|last| last.key_bytes + last.value_bytes).sum();
@@ -220,18 +220,18 @@ impl Draft {
         std::mem::replace(self, Self { kind: self.kind, elements: last, data })
     }
 
-    /// The first key; empty where there is none.
+    /// The first key; empty if the page has no elements.
     #[must_use]
     pub fn first_key(&self) -> &[u8] {
         self.elements.first().and_then(|first| self.data.get(..first.key_bytes)).unwrap_or_default()
     }
 
-    /// As one page or several, of which the caller says where they lie. The length is a multiple of a page's.
+    /// Encodes the page under ID `id`, with overflow pages as needed. The length is a multiple of the page size.
     #[must_use]
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let bytes = HEAD + self.elements.len() * ELEMENT + self.data.len();
         let pages = bytes.div_ceil(PAGE_BYTES);
-        // Keys are at most as long as a request, and a page that is longer than usual has three of them at most.
+        // Lengths fit in `u32`: a key is no larger than a request, and an overflowing page has at most three.
         let narrow = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let count = u16::try_from(self.elements.len()).unwrap_or(u16::MAX);
         let mut page = head(id, self.kind, count, narrow(pages - 1));
@@ -246,7 +246,7 @@ impl Draft {
                 let is_bucket = u32::from(element.says == 1).to_le_bytes();
                 page.extend_from_slice(&[is_bucket, position, key, narrow(element.value_bytes).to_le_bytes()].concat());
             }
-            // Places are counted from the element that names them.
+            // Offsets are relative to their element header.
             place = place + element.key_bytes + element.value_bytes - ELEMENT;
         }
         page.extend_from_slice(&self.data);

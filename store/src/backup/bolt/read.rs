@@ -7,41 +7,41 @@ use super::Error;
 use super::page::{self, Entry, HEAD, Meta, Node};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 
-/// Pages are as long as those of the machine that made the file.
+/// Supported page sizes. bbolt uses the page size of the machine that created the file.
 const PAGE_BYTES: [u32; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
-/// Levels of a tree: eight would hold more than any disk.
+/// Maximum tree depth. Eight levels would already hold more than any disk.
 const LEVELS_MAX: usize = 16;
-/// Buckets of a file: etcd has ten.
+/// Maximum number of buckets; etcd has ten.
 const BUCKETS_MAX: usize = 100;
-/// Bytes of one page with those that belong to it: what is in a longer one could be told to no other member.
+/// Maximum size of a page with its overflow pages. Larger contents could not be sent to another member.
 const NODE_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
 
-/// A file that can be read.
+/// An open bbolt file with a valid meta page.
 pub struct Reader {
     file: File,
     meta: Meta,
 }
 
-/// A bucket's name, and where it begins.
+/// A bucket's name and root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
-    /// Its name.
+    /// The bucket's key in the root bucket.
     pub name: Vec<u8>,
     root: Root,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Root {
-    /// A page of its own.
+    /// The ID of the root page.
     Page(u64),
-    /// A small bucket is a page within the value that names it.
+    /// An inline bucket, whose single page is stored in the bucket's value.
     Within(Vec<u8>),
 }
 
 impl Reader {
-    /// Looks for a description that holds.
+    /// Opens a file using its newest valid meta page.
     pub fn open(file: File) -> Result<Self, Error> {
-        // The second description lies behind the first page, of which only the first says how long it is.
+        // The second meta page's offset is the page size, which is unknown if the first is corrupt, so try every size.
         let places = [0].into_iter().chain(PAGE_BYTES);
         let found = places.filter_map(|place| {
             let mut page = [0; HEAD + 64];
@@ -56,13 +56,13 @@ impl Reader {
         }
     }
 
-    /// Bytes of all pages.
+    /// Total size of the pages in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
-    /// All buckets, by name.
+    /// All buckets, sorted by name.
     pub fn buckets(&self) -> Result<Vec<Bucket>, Error> {
         let mut buckets = Vec::new();
         let root = self.meta.root;
@@ -78,7 +78,7 @@ impl Reader {
         Ok(buckets)
     }
 
-    /// Calls something for each key and value of a bucket, in order.
+    /// Invokes `call` for each key-value pair of a bucket, in key order.
     pub fn each<E: From<Error>>(&self, bucket: &Bucket, mut call: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
         self.walk(&bucket.root, |entry| {
             if entry.is_bucket {
@@ -99,7 +99,7 @@ impl Reader {
         }
     }
 
-    /// Reads a page with all that belong to it.
+    /// Reads a page and its overflow pages.
     fn page(&self, id: u64) -> Result<Vec<u8>, Error> {
         let damaged = |what| Error::Damaged { page: id, what };
         let page_bytes = u64::from(self.meta.page_bytes);
@@ -119,18 +119,18 @@ impl Reader {
     }
 }
 
-/// On the way through a tree.
+/// The state of a tree traversal.
 struct Walk<'a, C> {
     reader: &'a Reader,
-    /// Pages that may still come: where they lead in a circle, there are soon none.
+    /// Remaining page budget, which bounds the traversal if references form a cycle.
     left: u64,
-    /// The key before.
+    /// The previous key, for checking the order.
     last: Vec<u8>,
     call: C,
 }
 
 impl<C> Walk<'_, C> {
-    /// Goes through a page and those below. None is kept meanwhile, only what it says of others.
+    /// Traverses a subtree. Only child IDs, not page contents, are kept during recursion.
     fn page<E: From<Error>>(&mut self, id: u64, level: usize) -> Result<(), E>
     where
         C: FnMut(Entry<'_>) -> Result<(), E>,
@@ -147,7 +147,7 @@ impl<C> Walk<'_, C> {
         below.into_iter().try_for_each(|below| self.page(below, level + 1))
     }
 
-    /// Calls for each key of a leaf; returns the pages below a branch.
+    /// Invokes the callback for each entry of a leaf, or returns the children of a branch.
     fn node<E: From<Error>>(&mut self, id: u64, page: &[u8]) -> Result<Vec<u64>, E>
     where
         C: FnMut(Entry<'_>) -> Result<(), E>,

@@ -43,7 +43,7 @@ fn read(bytes: &[u8]) -> Result<Buckets, Error> {
     Ok(buckets)
 }
 
-/// Keys in three levels of pages, values longer than a page, and nothing.
+/// Three buckets: a three-level tree, values larger than a page, and an empty bucket.
 fn sample() -> Buckets {
     let many = (0..40_000_u32).map(|number| (number.to_be_bytes().to_vec(), b"value".to_vec())).collect();
     let long = (1..9_u8).map(|number| (vec![number; 300], vec![number; 3000 * usize::from(number)])).collect();
@@ -51,15 +51,15 @@ fn sample() -> Buckets {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn buckets_round_trip() {
     let sample = sample();
     assert_eq!(read(&written(&sample)).unwrap(), sample);
     assert_eq!(read(&written(&Buckets::new())).unwrap(), Buckets::new());
 }
 
-/// bbolt cannot delete from a branch that leads to one page only.
+/// bbolt cannot delete from a branch with a single child.
 #[test]
-fn every_branch_leads_to_several_pages() {
+fn every_branch_has_at_least_two_children() {
     let file = written(&sample());
     let kind = |page: &&[u8]| page::decode(page).is_ok_and(|node| matches!(node, page::Node::Branch(_)));
     let branches: Vec<_> = file.chunks(PAGE_BYTES).filter(kind).collect();
@@ -68,7 +68,7 @@ fn every_branch_leads_to_several_pages() {
 }
 
 #[test]
-fn pages_take_as_many_keys_as_they_have_room_for() {
+fn leaf_pages_are_filled_to_capacity() {
     let pairs: Pairs = (0..300_u32).map(|number| (number.to_be_bytes().to_vec(), vec![1; 1300])).collect();
     let file = written(&Buckets::from([(b"thirds".to_vec(), pairs)]));
     let leaf = |page: &&[u8]| matches!(page::decode(page), Ok(page::Node::Leaf(entries)) if entries.len() == 3);
@@ -76,7 +76,7 @@ fn pages_take_as_many_keys_as_they_have_room_for() {
 }
 
 #[test]
-fn a_small_bucket_may_lie_within_the_value_that_names_it() {
+fn inline_bucket_is_read() {
     let mut within = page::Draft::new(Kind::Leaf);
     assert!(within.add(0, b"key", b"value").is_none());
     let place = [&[0; 16], within.encode(0).as_slice()].concat();
@@ -95,7 +95,7 @@ fn a_small_bucket_may_lie_within_the_value_that_names_it() {
 }
 
 #[test]
-fn one_sound_description_is_enough() {
+fn one_valid_meta_page_is_enough() {
     let (sample, mut file) = (sample(), written(&sample()));
     file[20] ^= 1;
     assert_eq!(read(&file).unwrap(), sample);
@@ -105,7 +105,7 @@ fn one_sound_description_is_enough() {
 }
 
 #[test]
-fn a_file_that_is_cut_off_is_refused() {
+fn truncated_file_is_rejected() {
     let file = written(&sample());
     for pages in [2, 3, file.len() / PAGE_BYTES - 1] {
         assert!(matches!(read(&file[..pages * PAGE_BYTES]), Err(Error::Damaged { .. })));
@@ -113,7 +113,7 @@ fn a_file_that_is_cut_off_is_refused() {
 }
 
 #[test]
-fn pages_that_lead_in_a_circle_come_to_an_end() {
+fn page_cycle_is_rejected() {
     let mut branch = page::Draft::new(Kind::Branch);
     assert!(branch.add(2, b"a", b"").is_none() && branch.add(2, b"b", b"").is_none());
     let mut file = Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages: 1000, transaction: 0 }.encode();
@@ -126,9 +126,9 @@ fn pages_that_lead_in_a_circle_come_to_an_end() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Whatever the pages say, the reader comes to an end and gives no more than the file holds.
+    /// For any page contents, the reader terminates and returns no more data than the file holds.
     #[test]
-    fn mangled_pages_are_no_danger(
+    fn reader_is_bounded_on_corrupt_pages(
         places in proptest::collection::vec((2_usize..12, 0_usize..200, any::<u8>()), 1..12),
         copies in proptest::collection::vec((2_usize..12, 2_usize..12), 0..3),
     ) {
@@ -137,7 +137,7 @@ proptest! {
         prop_assert!(mangled.len() >= 12 * PAGE_BYTES);
         for (from, to) in copies {
             mangled.copy_within(from * PAGE_BYTES..(from + 1) * PAGE_BYTES, to * PAGE_BYTES);
-            // As if it belonged there.
+            // Fix up the page ID, so that the copy passes the header check.
             mangled[to * PAGE_BYTES] = u8::try_from(to).unwrap();
         }
         for (page, place, byte) in places {

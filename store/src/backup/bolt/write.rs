@@ -4,17 +4,17 @@ use std::io::{self, Seek, SeekFrom, Write};
 
 use super::page::{self, Draft, Kind, Meta, PAGE_BYTES};
 
-/// Where the list of unused pages lies: behind the two descriptions.
+/// ID of the freelist page, which follows the two meta pages.
 const FREE: u64 = 2;
 
-/// A file in the making. What is left of it before [`Writer::finish`] is no database.
+/// Builds a bbolt file. The file is not a valid database until [`Writer::finish`] returns.
 pub struct Writer<W> {
     pages: Pages<W>,
     buckets: Tree,
 }
 
 impl<W: Write + Seek> Writer<W> {
-    /// Begins at the beginning of a file.
+    /// Starts a database at offset 0 of `file`.
     pub fn new(mut file: W) -> io::Result<Self> {
         file.seek(SeekFrom::Start(FREE * PAGE_BYTES as u64))?;
         let mut pages = Pages { file, next: FREE };
@@ -22,8 +22,8 @@ impl<W: Write + Seek> Writer<W> {
         Ok(Self { pages, buckets: Tree::default() })
     }
 
-    /// Writes a bucket, greater by name than those before. `fill` gets something that takes a key, greater than those before it,
-    /// and its value.
+    /// Writes a bucket. `fill` receives a function that appends a key-value pair. Bucket names and keys must be in ascending
+    /// order.
     pub fn bucket<E: From<io::Error>>(
         &mut self,
         name: &[u8],
@@ -31,12 +31,12 @@ impl<W: Write + Seek> Writer<W> {
     ) -> Result<(), E> {
         let mut tree = Tree::default();
         fill(&mut |key, value| tree.add(&mut self.pages, 0, 0, key, value))?;
-        // Where the bucket begins, and its sequence, which etcd does not use.
+        // The bucket header: root page ID and a sequence number, which etcd does not use.
         let place = [tree.finish(&mut self.pages)?.to_le_bytes(), [0; 8]].concat();
         Ok(self.buckets.add(&mut self.pages, 0, 1, name, &place)?)
     }
 
-    /// Writes the descriptions, and returns the file and how many bytes it has. It is not synced.
+    /// Writes the meta pages and returns the file and its size in bytes. Does not sync the file.
     pub fn finish(mut self) -> io::Result<(W, u64)> {
         let root = self.buckets.finish(&mut self.pages)?;
         let Pages { mut file, next: pages } = self.pages;
@@ -55,7 +55,7 @@ fn padded(mut page: Vec<u8>) -> Vec<u8> {
     page
 }
 
-/// Pages one behind the other.
+/// Writes pages sequentially and assigns their IDs.
 struct Pages<W> {
     file: W,
     next: u64,
@@ -70,7 +70,7 @@ impl<W: Write> Pages<W> {
     }
 }
 
-/// A tree of which the right edge is in memory: leaves first, the root last.
+/// A tree under construction. Only the rightmost page of each level is in memory, ordered from leaf to root.
 struct Tree {
     levels: Vec<Draft>,
 }
@@ -82,7 +82,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Adds an element to a level; pages that are full are written, and named one level above.
+    /// Appends an element to a level. A full page is written out and referenced from the parent level.
     fn add<W: Write>(&mut self, pages: &mut Pages<W>, level: usize, says: u64, key: &[u8], value: &[u8]) -> io::Result<()> {
         let Some(full) = self.levels.get_mut(level).and_then(|draft| draft.add(says, key, value)) else {
             return Ok(());
@@ -94,7 +94,7 @@ impl Tree {
         self.add(pages, level + 1, id, full.first_key(), &[])
     }
 
-    /// Writes what is left; returns the root.
+    /// Writes the remaining pages and returns the root page ID.
     fn finish<W: Write>(mut self, pages: &mut Pages<W>) -> io::Result<u64> {
         let mut level = 0;
         loop {

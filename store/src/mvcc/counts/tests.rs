@@ -16,14 +16,14 @@ fn between(start: u16, end: Option<u16>) -> KeyRange {
     KeyRange { start: key(start), end: end.map_or(RangeEnd::Unbounded, |end| RangeEnd::Before(key(end))) }
 }
 
-/// A store that remembers the keys of every revision.
+/// A store that retains the key set of every revision.
 struct Store {
     revisions: Vec<BTreeSet<Bytes>>,
     counts: Counts,
 }
 
 impl Store {
-    /// Opened with keys that it was never told of, and a revision before that had none.
+    /// A store with `keys` at revision 1, an empty revision 0, and no cached counts.
     fn with(keys: impl IntoIterator<Item = Bytes>) -> Self {
         Self { revisions: vec![BTreeSet::new(), keys.into_iter().collect()], counts: Counts::new(1) }
     }
@@ -36,7 +36,7 @@ impl Store {
         &self.revisions[usize::try_from(revision).expect("a revision")]
     }
 
-    /// One revision, in which those of the keys go that are there, and the others come.
+    /// In one revision, deletes the given keys that exist and creates the others.
     fn toggle(&mut self, numbers: impl IntoIterator<Item = u16>) {
         let (revision, mut keys) = (self.last() + 1, self.keys(self.last()).clone());
         for key in numbers.into_iter().map(key) {
@@ -47,7 +47,7 @@ impl Store {
         self.revisions.push(keys);
     }
 
-    /// The count, and the walks that it took.
+    /// Returns the count and the scans that it required.
     fn ask(&self, range: &KeyRange, revision: i64) -> (usize, Vec<Walk>) {
         let Tally { known, unknown } = self.counts.tally(range, revision);
         let walk = |part: KeyRange| {
@@ -59,7 +59,7 @@ impl Store {
         (known + walks.iter().map(Walk::count).sum::<usize>(), walks)
     }
 
-    /// The count, and how many keys were looked at for it.
+    /// Returns the count and the number of keys scanned, and caches the results.
     fn count(&mut self, range: &KeyRange, revision: i64) -> (usize, usize) {
         let (count, walks) = self.ask(range, revision);
         for walk in &walks {
@@ -70,7 +70,7 @@ impl Store {
 }
 
 #[test]
-fn what_was_counted_once_is_not_walked_again_whatever_comes_and_goes() {
+fn counted_range_is_not_rescanned_after_creates_and_deletes() {
     let mut store = Store::with((0..200).step_by(2).map(key));
     let range = between(10, Some(190));
     assert_eq!(store.count(&range, 1), (90, 90));
@@ -80,7 +80,7 @@ fn what_was_counted_once_is_not_walked_again_whatever_comes_and_goes() {
 }
 
 #[test]
-fn the_pages_of_an_old_revision_look_at_few_keys_beyond_the_first() {
+fn later_pages_at_an_old_revision_scan_few_keys() {
     let mut store = Store::with((0..100).map(key));
     store.toggle([50]);
     assert_eq!(store.count(&between(0, Some(100)), 1), (100, 100));
@@ -93,7 +93,7 @@ fn the_pages_of_an_old_revision_look_at_few_keys_beyond_the_first() {
 }
 
 #[test]
-fn a_span_that_has_forgotten_its_oldest_steps_is_walked_and_the_others_are_not() {
+fn only_a_span_with_evicted_steps_is_rescanned() {
     let mut store = Store::with((0..100).map(key));
     let all = between(0, None);
     store.count(&all, 1);
@@ -106,7 +106,7 @@ fn a_span_that_has_forgotten_its_oldest_steps_is_walked_and_the_others_are_not()
 }
 
 #[test]
-fn spans_go_with_their_keys_and_long_keys_are_no_bounds() {
+fn spans_are_dropped_with_their_keys_and_never_start_at_long_keys() {
     let mut store = Store::with((0..1000).map(key));
     store.count(&between(0, None), 1);
     store.toggle(0..990);
@@ -121,9 +121,9 @@ fn spans_go_with_their_keys_and_long_keys_are_no_bounds() {
 #[derive(Clone, Debug)]
 enum Step {
     Toggle(BTreeSet<u16>),
-    /// An interval, so many revisions ago.
+    /// Counts a range, the given number of revisions in the past.
     Ask(KeyRange, i64),
-    /// One of the walks that have ended is told of: others have come between.
+    /// Caches the result of a finished scan, possibly after other scans and writes.
     Learn(usize),
 }
 
@@ -139,7 +139,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn every_count_is_exact_however_walks_and_writes_overlap(
+    fn counts_are_exact_for_any_interleaving_of_scans_and_writes(
         first in prop::collection::btree_set(0_u16..64, 0..60),
         steps in prop::collection::vec(step(), 1..120),
     ) {

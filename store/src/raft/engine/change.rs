@@ -7,23 +7,23 @@ use super::Engine;
 use crate::error::Error;
 use crate::raft::types::{Config, Peer};
 
-/// One change.
+/// A single membership change.
 #[derive(Debug)]
 pub enum Step {
-    /// A member joins, without a vote.
+    /// Adds a member as a learner.
     Add(u64, Peer),
-    /// A member is described anew.
+    /// Replaces a member's peer information.
     Update(u64, Peer),
-    /// The same, and it votes from now on.
+    /// Replaces a learner's peer information and makes it a voter.
     Promote(u64, Peer),
-    /// A member that votes goes.
+    /// Removes a voting member.
     RemoveVoter(u64),
-    /// A member that does not vote goes.
+    /// Removes a non-voting member.
     RemoveLearner(u64),
 }
 
 impl Engine {
-    /// Makes a change, as the leader; returns where it stands in the log.
+    /// Executes a change on the leader and returns its log index.
     pub async fn change(&self, step: Step) -> Result<u64, Error> {
         let describe = |id, peer| ChangeMembers::SetNodes([(id, peer)].into());
         let change: ChangeMembers<u64, Peer> = match step {

@@ -13,36 +13,36 @@ use super::Engine;
 use crate::error::Error;
 use crate::raft::types::{Config, LeaderId, LogId, StoredMembership, Vote};
 
-/// How far a member's log has come; 0 where there is nothing yet.
+/// A member's log indexes; 0 if there is no such entry yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Indexes {
     /// The first entry that is not purged.
     pub first: u64,
     /// The last entry.
     pub last: u64,
-    /// The last one that a quorum is known to have.
+    /// The last entry known to be committed.
     pub committed: u64,
-    /// The last one that is applied here.
+    /// The last entry applied by this member.
     pub applied: u64,
 }
 
-/// Where a member stands among the others.
+/// A member's Raft role and view of the cluster.
 pub struct Role {
-    /// Who leads, if that is known.
+    /// The current leader, if known.
     pub leader: Option<LeaderId>,
-    /// The term of its vote.
+    /// The term of the member's vote.
     pub term: u64,
-    /// Whether it acts as the leader.
+    /// Whether the member is the leader.
     pub leads: bool,
-    /// The membership in force, applied or not.
+    /// The effective membership, which may not be applied yet.
     pub membership: Arc<StoredMembership>,
 }
 
-/// A member's role, as it changes. No commit wakes who waits here.
+/// A subscription to a member's role. Commits do not wake its waiters.
 pub struct Roles(WatchReceiverOf<Config, RaftServerMetrics<Config>>);
 
 impl Roles {
-    /// The one that it has now.
+    /// Returns the current role and marks it as seen.
     pub fn now(&mut self) -> Role {
         let now = self.0.borrow_and_update();
         Role {
@@ -53,36 +53,36 @@ impl Roles {
         }
     }
 
-    /// Waits until it may be another one than was told last.
+    /// Waits until the role may have changed since it was last seen.
     pub async fn changed(&mut self) -> Result<(), Error> {
         self.0.changed().await.map_err(|_| Error::Stopped)
     }
 }
 
-/// What a leader knows at one moment, once it has committed something of its own.
+/// A consistent view of a leader's state, available once it has committed an entry in its own term.
 pub struct Lead {
-    /// Itself.
+    /// The leader's ID and term.
     pub leader: LeaderId,
-    /// The last index that it may have acknowledged.
+    /// The commit index, which covers every write that the leader may have acknowledged.
     pub committed: u64,
-    /// The membership in force.
+    /// The effective membership.
     pub membership: Arc<StoredMembership>,
 }
 
 impl Engine {
-    /// This member's role, from now on.
+    /// Subscribes to changes of this member's role.
     #[must_use]
     pub fn roles(&self) -> Roles {
         Roles(self.raft.server_metrics())
     }
 
-    /// The membership in force, applied or not.
+    /// The effective membership, which may not be applied yet.
     #[must_use]
     pub fn membership(&self) -> Arc<StoredMembership> {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
 
-    /// How far this member's log has come.
+    /// This member's log indexes.
     #[must_use]
     pub fn indexes(&self) -> Indexes {
         let data = self.raft.data_metrics();
@@ -95,7 +95,7 @@ impl Engine {
         }
     }
 
-    /// How much of the log a member has, as far as its leader knows, and how much there is.
+    /// On the leader, returns a member's match index and the last log index.
     #[must_use]
     pub fn progress(&self, member: u64) -> (u64, u64) {
         let data = self.raft.data_metrics();
@@ -104,7 +104,7 @@ impl Engine {
         (index(if member == self.member { data.last_log } else { matched }), index(data.last_log))
     }
 
-    /// Who has answered this member as its leader less than so long ago.
+    /// The members that acknowledged this leader less than `within` ago.
     #[must_use]
     pub fn answering(&self, within: Duration) -> Vec<u64> {
         let data = self.raft.data_metrics();
@@ -113,27 +113,27 @@ impl Engine {
         acks.filter(|(_, last)| last.is_some_and(|last| last.elapsed() < within)).map(|(id, _)| *id).collect()
     }
 
-    /// How long ago a quorum answered this member as its leader.
+    /// Time since a quorum last acknowledged this member as leader.
     #[must_use]
     pub fn quorum_silence(&self) -> Option<Duration> {
         self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 
-    /// Why consensus has ended, if it has and says so.
+    /// The fatal error that stopped Raft, if one was reported.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.raft.metrics().borrow_watched().running_state.as_ref().err().map(|why| format!("{why:?}"))
     }
 
-    /// This member's vote, as it is after this call began.
+    /// This member's vote, read after the start of this call.
     pub async fn vote(&self) -> Result<Vote, Error> {
         self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| Error::Stopped)
     }
 
-    /// What this member knows as the leader, after this call began.
+    /// This member's leader state, read after the start of this call.
     ///
     /// # Errors
-    /// It does not lead, or has committed nothing of its own yet.
+    /// The member is not the leader, or has not committed an entry in its term yet.
     pub async fn lead(&self) -> Result<Lead, Error> {
         let member = self.member;
         let read = self.raft.with_raft_state(move |state| {

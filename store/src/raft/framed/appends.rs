@@ -11,11 +11,11 @@ use kontiki_proto::kontiki::store::v1 as pb;
 use super::{Line, Purpose, call, ended, is_there};
 use crate::raft::network::Network;
 
-// Alias that keeps the earlier public path working.
+// Alias for backward compatibility.
 #[doc(hidden)]
 pub use self::AppendChannel as Way;
 
-/// The way to a peer while nothing is under way on it: a call for each stream would cost a handshake.
+/// Keeps the idle connection to a peer between streams, to avoid a handshake per stream.
 #[derive(Default)]
 pub struct AppendChannel(Option<Line<pb::AppendResponse>>);
 
@@ -29,7 +29,7 @@ impl AppendChannel {
         call(network, member, url, Purpose::Appends).await
     }
 
-    /// Sends all of a stream, as fast as the peer takes it, and gives its answers. Ends once everything is answered.
+    /// Sends `requests` as fast as the peer accepts them and yields the responses. Ends after the last expected response.
     pub async fn stream<'s, S>(
         &'s mut self,
         network: &Network,
@@ -45,18 +45,18 @@ impl AppendChannel {
     }
 }
 
-/// A stream of them under way.
+/// An append stream in progress.
 struct Appends<'s, S> {
     way: &'s mut AppendChannel,
-    /// Gone once an error has ended it.
+    /// `None` after an error or the end of the stream.
     line: Option<Line<pb::AppendResponse>>,
     requests: Fuse<S>,
-    /// How many answers are still to come.
+    /// Number of outstanding responses.
     due: usize,
 }
 
 impl<S: Stream<Item = pb::AppendRequest> + Unpin> Appends<'_, S> {
-    /// Sends what there is and fits; whether all of it has left.
+    /// Sends ready requests until the connection applies backpressure. Returns whether everything has been flushed.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Result<bool, IoError> {
         let Some(line) = &mut self.line else { return Ok(true) };
         let mut line = Pin::new(line);

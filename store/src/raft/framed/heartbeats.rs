@@ -14,27 +14,27 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Line, Purpose, ended};
 use crate::raft::network::Network;
 
-/// Heartbeats without a sign of the peer after which its connection counts as lost: a handshake takes three round trips, and
-/// each may take as long as two heartbeats are apart.
+/// Number of heartbeats without a response after which the connection is considered lost. A handshake takes three round trips,
+/// and each may last up to two heartbeat intervals.
 const MISSED_MAX: u32 = 6;
 
 type Opened = Result<Line<pb::AppendResponse>, IoError>;
-/// A connection on its way.
+/// A connection attempt.
 type Calling = BoxFuture<'static, Opened>;
 
-/// The way of heartbeats to a peer. Whoever no longer waits for an answer ends neither the handshake nor the connection.
+/// The heartbeat connection to a peer. Cancelling a heartbeat aborts neither the handshake nor the connection.
 #[derive(Default)]
 pub struct Heartbeats {
     opening: Option<AbortOnDropHandle<Opened>>,
     line: Option<Line<pb::AppendResponse>>,
-    /// When those left whose answers are still to come.
+    /// Send times of the heartbeats with outstanding responses.
     sent: VecDeque<Instant>,
-    /// How many were sent since the last sign of the peer.
+    /// Number of heartbeats attempted since the last response.
     missed: u32,
 }
 
 impl Heartbeats {
-    /// Sends one and waits for its answer.
+    /// Sends a heartbeat and waits for its response.
     pub async fn send(
         &mut self,
         network: &Network,
@@ -49,7 +49,7 @@ impl Heartbeats {
         self.send_by(call, request, &network.counters_of(member).round_trip).await
     }
 
-    /// The same over connections that come about in any way; the time that each answer took is observed.
+    /// Like `send`, but dials with `call`. Records each response's latency in `round_trip`.
     async fn send_by(
         &mut self,
         call: impl Fn() -> Calling,
@@ -62,14 +62,14 @@ impl Heartbeats {
         self.missed += 1;
         let was_open = self.line.is_some();
         let answer = match self.ask(&call, request.clone(), round_trip).await {
-            // An open one may have ended meanwhile, which says nothing of the peer now.
+            // A reused connection may have been closed even though the peer is up, so retry on a new one.
             Err(_) if was_open => {
                 *self = Self::default();
                 self.ask(&call, request, round_trip).await
             }
             answer => answer,
         };
-        // After a refusal the peer hangs up.
+        // The peer closes the connection after a rejection.
         use pb::append_response::Result::{Partial, Success};
         if !answer.as_ref().is_ok_and(|answer| matches!(answer.result(), Success | Partial)) {
             *self = Self::default();
@@ -100,7 +100,7 @@ impl Heartbeats {
             if let Some(sent) = self.sent.pop_front() {
                 round_trip.observe(sent.elapsed().as_secs_f64());
             }
-            // Those before it are of heartbeats that nobody waits for any more.
+            // Skip the responses to earlier, cancelled heartbeats.
             if self.sent.is_empty() {
                 return Ok(answer);
             }
@@ -125,8 +125,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(50);
 
-    /// A peer who needs this long for a handshake and for each answer, and how often it was called. It says of a heartbeat
-    /// what the leader said that it has.
+    /// A fake peer with fixed handshake and response latencies that counts its connections. It echoes each heartbeat's previous
+    /// log ID.
     struct Peer {
         handshake: Duration,
         round_trip: Duration,
@@ -154,7 +154,7 @@ mod tests {
         Other::Known(Peers::default().of(1))
     }
 
-    /// As far away as a round trip takes: one answer does not wait for another.
+    /// Responds to each request after `round_trip`, independently of earlier responses.
     async fn answer(connection: tokio::io::DuplexStream, round_trip: Duration) {
         let (read, write) = tokio::io::split(connection);
         let mut requests = tokio_util::codec::FramedRead::new(read, Messages::<pb::AppendRequest>::new(other()));
@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    /// What so many heartbeats hear in time, one at the end of the other's interval.
+    /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on timeout.
     async fn heard(peer: &Peer, count: u64) -> Vec<Option<u64>> {
         let (mut heartbeats, counters, mut heard) = (Heartbeats::default(), Peers::default().of(1), vec![]);
         for index in 0..count {
@@ -186,21 +186,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_handshake_may_take_longer_than_heartbeats_are_apart() {
+    async fn handshake_may_outlast_the_heartbeat_interval() {
         let peer = Peer::new(3 * INTERVAL - Duration::from_millis(20), Duration::from_millis(10));
         assert_eq!(heard(&peer, 5).await, [None, None, Some(2), Some(3), Some(4)]);
         assert_eq!(peer.calls.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_answer_is_not_taken_for_the_next_one() {
+    async fn late_response_is_not_matched_to_the_next_heartbeat() {
         let peer = Peer::new(INTERVAL / 2, INTERVAL * 3 / 4);
         assert_eq!(heard(&peer, 3).await, [None, Some(1), Some(2)]);
         assert_eq!(peer.calls.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_says_nothing_is_called_again() {
+    async fn unresponsive_peer_is_redialed() {
         let peer = Peer::new(Duration::ZERO, Duration::from_secs(3600));
         assert_eq!(heard(&peer, u64::from(2 * MISSED_MAX) + 1).await, vec![None; 2 * MISSED_MAX as usize + 1]);
         assert_eq!(peer.calls.load(Ordering::Relaxed), 3);

@@ -26,33 +26,33 @@ use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::metrics::peers::PeerCounters;
 use crate::tls::Connection;
 
-// Aliases that keep the earlier public paths working.
+// Aliases for backward compatibility.
 #[doc(hidden)]
 pub use self::reverse as offers;
 #[doc(hidden)]
 pub use self::unary as questions;
 
-/// How such a connection begins: neither HTTP nor TLS does so.
+/// The connection preface, distinct from those of HTTP and TLS.
 const BEGIN: [u8; 8] = *b"kontiki\x01";
-/// Then come the caller's identifier and its purpose.
+/// Size of the dialer's member ID and purpose byte, which follow the preface.
 const CALLER_BYTES: usize = 9;
-/// Bytes of the length before a message.
+/// Size of a message's length prefix.
 const LENGTH_BYTES: usize = 4;
-/// Bytes that are made room for before they have come: whoever only says that a message is long costs no more.
+/// Maximum bytes reserved ahead of incoming data, so that a large length prefix alone cannot force a large allocation.
 const EXPECTED_BYTES_MAX: usize = 1 << 20;
-/// Bytes of messages that leave together at most.
+/// Write buffer size at which messages are flushed.
 const TOGETHER_BYTES: usize = 64 * 1024;
-/// Room for what comes in, where nothing large is on its way.
+/// Read buffer capacity, except while a large message is being received.
 const READ_BYTES: usize = 8 * 1024;
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// Entries and heartbeats, many under way at once.
+    /// Pipelined entries and heartbeats.
     Appends = 1,
-    /// Questions, one after the other.
+    /// Unary requests, one at a time.
     Questions = 2,
-    /// The one who is called may ask questions.
+    /// A reverse connection: the accepting side sends the requests.
     Answers = 3,
 }
 
@@ -66,7 +66,8 @@ impl Purpose {
 #[derive(Clone)]
 enum Other {
     Known(PeerCounters),
-    /// Who it says that it is. One that joins is known a moment later; names that somebody made up must not fill the memory.
+    /// An unverified member ID. It gets counters only once it is known, as a joining member soon is, so that arbitrary IDs cannot
+    /// exhaust memory.
     Claimed(Network, u64),
 }
 
@@ -82,13 +83,13 @@ impl Other {
     }
 }
 
-/// Messages of any kind out, of one kind in; counted for the member at the other end.
+/// A codec that encodes any message, decodes messages of type `I`, and updates the peer's byte counters.
 struct Messages<I> {
     other: Other,
     incoming: PhantomData<fn() -> I>,
 }
 
-/// A connection on which messages of a kind come in.
+/// A framed connection that receives messages of type `I`.
 type Line<I> = Framed<Connection, Messages<I>>;
 
 impl<I> Messages<I> {
@@ -126,7 +127,7 @@ impl<I: Message + Default> Decoder for Messages<I> {
             bytes.reserve((LENGTH_BYTES + length - bytes.len()).min(EXPECTED_BYTES_MAX));
             return Ok(None);
         };
-        // A copy of its own: whoever keeps a key of it keeps nothing of other messages.
+        // Copy the message, so that retaining one of its keys does not keep the shared read buffer alive.
         let message = I::decode(Bytes::copy_from_slice(message));
         bytes.advance(LENGTH_BYTES + length);
         if bytes.is_empty() && length > READ_BYTES {
@@ -145,8 +146,7 @@ fn framed<I: Message + Default>(connection: Connection, other: Other) -> Line<I>
     line
 }
 
-/// Whether the other end of a connection is still there, as far as this member has heard. Nothing is due on it: what comes
-/// can only be its end.
+/// Whether an idle connection still appears open. No response is outstanding, so readability can only mean that it was closed.
 fn is_there<I: Message + Default>(line: &mut Line<I>) -> bool {
     line.next().now_or_never().is_none()
 }
@@ -155,7 +155,7 @@ fn ended() -> IoError {
     IoError::new(ErrorKind::UnexpectedEof, "the peer closed the connection")
 }
 
-/// Calls a peer.
+/// Dials a peer and sends the preface.
 async fn call<I: Message + Default>(network: &Network, member: u64, url: &str, purpose: Purpose) -> Result<Line<I>, IoError> {
     let mut connection = network.connect(url).await?;
     let mut begin = BytesMut::with_capacity(BEGIN.len() + CALLER_BYTES);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_whole_however_they_are_cut() {
+    fn messages_are_decoded_across_chunk_boundaries() {
         let request = |bytes| pb::ProposeRequest { term: 3, leader: 1, batch: vec![7; bytes].into() };
         let (mut codec, mut sent) = (messages(), BytesMut::new());
         for bytes in [0, 5, 3 * READ_BYTES] {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn who_only_claims_to_say_much_gets_little_room() {
+    fn large_length_prefix_does_not_cause_large_allocation() {
         let mut claimed = BytesMut::from(&u32::try_from(PEER_MESSAGE_BYTES_MAX).unwrap().to_be_bytes()[..]);
         assert!(messages().decode(&mut claimed).unwrap().is_none());
         assert!(claimed.capacity() <= 2 * EXPECTED_BYTES_MAX);

@@ -14,24 +14,24 @@ use super::unary::{Answer, Question, Unanswered};
 use super::{Line, Purpose, call, is_there, serve, unary};
 use crate::service::core::Core;
 
-/// What was offered to this member.
+/// The reverse connections that peers have opened to this member.
 #[derive(Clone, Default)]
 pub struct Offers(Arc<Mutex<Known>>);
 
 #[derive(Default)]
 struct Known {
     lines: BTreeMap<u64, Line<pb::Answer>>,
-    /// Who cannot be called.
+    /// The members that cannot be dialed.
     wanted: BTreeSet<u64>,
 }
 
 impl Offers {
-    /// A member offers to answer here. One line is enough: whoever finds it in use asks again.
+    /// Stores a reverse connection from `member`. One is enough: a caller that finds it in use retries.
     pub(super) fn add(&self, member: u64, line: Line<pb::Answer>) {
         self.0.lock().lines.insert(member, line);
     }
 
-    /// Whether a member can be called.
+    /// Records whether a member can be dialed.
     pub fn note(&self, member: u64, is_callable: bool) {
         let wanted = &mut self.0.lock().wanted;
         if is_callable {
@@ -47,7 +47,7 @@ impl Offers {
         is_there(&mut line).then_some(line)
     }
 
-    /// Asks a member that cannot be called, if it has offered to be asked.
+    /// Sends a request over a reverse connection. `None` if the member can be dialed or no connection is available.
     pub async fn ask(&self, member: u64, question: &Question) -> Option<Result<Answer, Unanswered>> {
         let mut line = self.take(member)?;
         let answer = unary::on(&mut line, question.clone()).await;
@@ -58,7 +58,7 @@ impl Offers {
     }
 }
 
-/// Offers a follower to ask, and answers it until one of both ends that.
+/// Opens a reverse connection to a follower and serves its requests until either side closes it.
 pub async fn offer(core: &Core, member: u64, url: &str) -> Result<(), IoError> {
     let line = call(&core.network, member, url, Purpose::Answers).await?;
     serve::questions(core, line, None).await

@@ -28,12 +28,12 @@ use crate::raft::wire;
 use crate::service::core::Core;
 use crate::tls::Connection;
 
-/// How long a caller may take to say what it wants.
+/// Timeout for reading each part of the connection preface.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections of gRPC that wait to be taken.
+/// Maximum number of connections queued for the gRPC server.
 const ACCEPTED_MAX: usize = 64;
 
-/// Answers callers of this module's, until the member stops; out come the connections of all others.
+/// Serves framed connections until the member stops. Returns a channel that yields all other connections.
 pub fn sort(
     core: Arc<Core>,
     engine: Engine,
@@ -53,7 +53,7 @@ pub fn sort(
     receiver
 }
 
-/// A connection that ends is no error: the caller makes another one.
+/// Serves or forwards one connection. A closed connection is harmless, because the peer redials.
 async fn answer(
     core: Arc<Core>,
     raft: Raft,
@@ -76,7 +76,8 @@ async fn answer(
         Some(Purpose::Questions) => questions(&core, framed(connection, caller), Some(member)).await,
         Some(Purpose::Answers) => {
             if core.network.may_know(member) {
-                // It is kept with the network, and must not hold on to it: nothing of a member that stops would go otherwise.
+                // The network stores this connection, so `Other::Claimed` would form a reference cycle and leak the member after
+                // shutdown.
                 let caller = Other::Known(core.network.counters_of(member));
                 core.network.offers().add(member, framed(connection, caller));
             }
@@ -89,14 +90,14 @@ async fn answer(
 type Requests = Pin<Box<dyn Stream<Item = AppendEntriesRequest<Config>> + Send>>;
 type Answers = Pin<Box<dyn Stream<Item = pb::AppendResponse> + Send>>;
 
-/// What an append says beside its entries.
+/// The flags of an append that openraft's request type does not carry.
 #[derive(Clone, Copy, Default)]
 struct Beside {
     is_unanswered: bool,
     is_cut_off: bool,
 }
 
-/// Hands on appends, and sends answers as many together as there are.
+/// Passes appends to Raft and sends the responses, batching those that are ready.
 async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Other) -> Result<(), IoError> {
     let (read, write) = tokio::io::split(connection);
     let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
@@ -108,7 +109,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
         saying.lock().push_back(Beside { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
         to_append(message).ok()
     };
-    // A message that cannot be read, or is for others, ends the connection; the leader makes another one.
+    // A malformed message, or one for another cluster, closes the connection; the leader redials.
     let requests = messages.map(read).take_while(|message| future::ready(message.is_some())).filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
     let told = if fault::makes(InjectedBug::EarlyAcknowledgement) {
@@ -119,7 +120,7 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     told.map(Ok).forward(answers).await
 }
 
-/// Answers in the order of the requests. The last one is a refusal, or the caller has gone.
+/// Yields responses in request order, until an append is rejected or the peer disconnects.
 fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<VecDeque<Beside>>>) -> Answers {
     let answers = raft.stream_append(requests).filter_map(move |answer| {
         fail_points::reach(FailPoint::BeforeFollowerSend);
@@ -138,14 +139,14 @@ fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, said: Arc<Mutex<Ve
             Ok(Err(StreamAppendError::HigherVote(vote))) => {
                 Some(pb::AppendResponse { result: HigherVote as i32, log_id: None, vote: Some(wire::vote(&vote)) })
             }
-            // Consensus has ended here, and the connection with it.
+            // Raft has stopped, which also ends the connection.
             Err(_) => None,
         })
     });
     Box::pin(answers)
 }
 
-/// The mistake of a follower that acknowledges before it has written.
+/// Injected bug: the follower acknowledges entries before writing them.
 fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
     Box::pin(requests.map(move |request| {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -155,7 +156,7 @@ fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
     }))
 }
 
-/// Answers questions one after the other, and notes who has called to ask them.
+/// Serves unary requests sequentially. On the leader, also records that `caller` was able to reach it.
 pub(super) async fn questions(core: &Core, mut line: Line<pb::Question>, caller: Option<u64>) -> Result<(), IoError> {
     while let Some(question) = line.next().await.transpose()? {
         if let Some(caller) = caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some()) {

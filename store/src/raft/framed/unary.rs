@@ -13,32 +13,32 @@ pub use pb::question::Question;
 use super::{Line, Purpose, call, is_there};
 use crate::raft::network::Network;
 
-/// Connections to one peer that wait for the next question: as many as are asked at once mostly.
+/// Maximum number of idle connections per peer, enough for the usual number of concurrent requests.
 const IDLE_MAX: usize = 4;
 
-/// Why there is no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unanswered {
-    /// The peer was not reached, and knows nothing of the question.
+    /// The connection could not be opened, so the request was not sent.
     #[error("the peer cannot be reached: {0}")]
     Unasked(IoError),
-    /// The peer may have heard it.
+    /// The connection was lost; the peer may have received the request.
     #[error("the connection to the peer was lost: {0}")]
     Lost(IoError),
-    /// The peer says why not.
+    /// The peer rejected the request with this message.
     #[error("{0}")]
     Refused(String),
 }
 
-/// The URL that a connection leads to, and the connection.
+/// A connection and the URL that was dialed.
 type Open = (String, Line<pb::Answer>);
 
-/// Connections to each peer that nothing is under way on.
+/// A pool of idle connections, by peer.
 #[derive(Clone, Default)]
 pub struct Idle(Arc<Mutex<BTreeMap<u64, Vec<Open>>>>);
 
 impl Idle {
-    /// One whose other end is still there, as far as this member has heard.
+    /// Takes a connection to `url` that still appears open.
     fn take(&self, member: u64, url: &str) -> Option<Line<pb::Answer>> {
         loop {
             let (leads_to, mut line) = self.0.lock().get_mut(&member)?.pop()?;
@@ -57,7 +57,7 @@ impl Idle {
     }
 }
 
-/// Asks a peer.
+/// Sends a request to a peer over a pooled or new connection.
 pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
     let mut line = match idle.take(member, url) {
         Some(line) => line,
@@ -70,7 +70,7 @@ pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, questio
     answer
 }
 
-/// Asks on an open connection, which is of no more use if it is lost.
+/// Sends a request on an open connection. After a `Lost` error, the connection must not be reused.
 pub(super) async fn on(line: &mut Line<pb::Answer>, question: Question) -> Result<Answer, Unanswered> {
     line.send(pb::Question { question: Some(question) }).await.map_err(Unanswered::Lost)?;
     let answer = match line.next().await {

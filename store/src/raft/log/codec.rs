@@ -7,9 +7,9 @@ use crate::fault::{self, InjectedBug};
 use crate::raft::types::{Entry, LogId, Vote};
 use crate::raft::wire;
 
-/// The only layout so far.
+/// The record format version.
 const VERSION: u8 = 1;
-/// Version and checksum before the message.
+/// Size of the header: version and checksum.
 const HEAD: usize = 5;
 
 /// Key of the vote.
@@ -19,7 +19,7 @@ pub const COMMITTED_KEY: &[u8] = b"committed";
 /// Key of the last purged entry.
 pub const PURGED_KEY: &[u8] = b"purged";
 
-/// A record that cannot be what was written.
+/// A corrupt log record.
 #[derive(Debug, thiserror::Error)]
 #[error("record {key} of the log is damaged: {reason}")]
 pub struct Damaged {
@@ -35,32 +35,32 @@ pub fn entry_key(index: u64) -> [u8; 9] {
     key
 }
 
-/// The index that an entry's key stands for; none for other keys.
+/// Parses the index from an entry key; `None` for other keys.
 #[must_use]
 pub fn entry_index(key: &[u8]) -> Option<u64> {
     let index = key.strip_prefix(b"e")?.first_chunk::<8>()?;
     (key.len() == 9).then(|| u64::from_be_bytes(*index))
 }
 
-/// An entry's record.
+/// Encodes an entry.
 #[must_use]
 pub fn entry(entry: &Entry) -> Vec<u8> {
     seal(&entry_key(entry.log_id.index), &wire::entry(entry))
 }
 
-/// A vote's record.
+/// Encodes a vote.
 #[must_use]
 pub fn vote(vote: &Vote) -> Vec<u8> {
     seal(VOTE_KEY, &wire::vote(vote))
 }
 
-/// The record of a position under a key.
+/// Encodes a log ID to be stored under `key`.
 #[must_use]
 pub fn log_id(key: &[u8], id: &LogId) -> Vec<u8> {
     seal(key, &wire::log_id(id))
 }
 
-/// Reads an entry's record.
+/// Verifies and decodes an entry.
 pub fn to_entry(key: &[u8], record: &[u8]) -> Result<Entry, Damaged> {
     let entry: pb::Entry = open(key, record)?;
     let index = entry.id.as_ref().map(|id| id.index);
@@ -70,13 +70,13 @@ pub fn to_entry(key: &[u8], record: &[u8]) -> Result<Entry, Damaged> {
     wire::to_entry(entry).map_err(|_| damaged(key, "its message is malformed"))
 }
 
-/// Reads a vote's record.
+/// Verifies and decodes a vote.
 pub fn to_vote(record: &[u8]) -> Result<Vote, Damaged> {
     let vote: pb::Vote = open(VOTE_KEY, record)?;
     wire::to_vote(Some(&vote)).map_err(|_| damaged(VOTE_KEY, "its message is malformed"))
 }
 
-/// Reads a position's record.
+/// Verifies and decodes a log ID.
 pub fn to_log_id(key: &[u8], record: &[u8]) -> Result<LogId, Damaged> {
     Ok(wire::to_log_id(&open::<pb::LogId>(key, record)?))
 }

@@ -4,25 +4,25 @@ use std::io::Error as IoError;
 
 use async_trait::async_trait;
 
-/// One step in the one order of the log. Contents are sealed: a device looks into none.
+/// One record in the log's total order of writes. Payloads are checksummed and opaque to the device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// An entry at an index.
     Entry(u64, Vec<u8>),
-    /// The vote.
+    /// Replaces the saved vote.
     Vote(Vec<u8>),
     /// The last entry known to be committed.
     Committed(Vec<u8>),
-    /// Everything from an index on is gone.
+    /// Removes all entries from this index on.
     Truncated(u64),
-    /// Everything up to an index is gone; the position says what was there.
+    /// Removes all entries up to and including this index. The payload is the last purged log ID.
     Purged(u64, Vec<u8>),
 }
 
-/// What a device holds beside the entries.
+/// The log state stored on a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    /// The vote.
+    /// The latest vote record.
     pub vote: Option<Vec<u8>>,
     /// The last entry known to be committed.
     pub committed: Option<Vec<u8>>,
@@ -32,14 +32,14 @@ pub struct Held {
     pub last: Option<(u64, Vec<u8>)>,
 }
 
-/// A disk. What was written is there after a power cut, with all that was written before it; of a write that did not
-/// come to its end all is there or nothing.
+/// Durable storage. A completed write, and all earlier ones, survive a power failure. An interrupted write survives entirely or
+/// not at all.
 #[async_trait]
 pub trait Device: Send + Sync + 'static {
-    /// Writes records, in order and all or none, and waits until they are on the disk.
+    /// Writes records atomically and in order, and waits until they are durable.
     async fn write(&self, records: Vec<Record>) -> Result<(), IoError>;
-    /// Entries from one index up to before another.
+    /// Reads the entries in `start..end`.
     fn read(&self, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, IoError>;
-    /// What is held beside them.
+    /// Reads the vote, the committed and purged positions, and the last entry.
     fn held(&self) -> Result<Held, IoError>;
 }

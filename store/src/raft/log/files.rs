@@ -24,33 +24,33 @@ use super::spare::{Blank, Spare, UNFINISHED};
 use crate::limits::LOG_FIRST_SEGMENT_BYTES;
 use crate::metrics::Metrics;
 
-/// What an older version kept its log in; it lies where the segments would.
+/// A file whose presence in the log directory indicates the legacy log format.
 const OLDER: &str = "CURRENT";
 const LOCK: &str = "LOCK";
 
 /// Why the log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused.
+    /// An I/O error.
     #[error("cannot read the log")]
     Io(#[from] IoError),
-    /// Another member has it.
+    /// Another process holds the lock on the log.
     #[error("the log in {0} is in use by another process")]
     InUse(PathBuf),
-    /// It is of a version that nobody can read any more.
+    /// The log has a legacy format that is not supported.
     #[error("the log in {0} was written by an older version; remove this member's data and let it join again")]
     Older(PathBuf),
-    /// A file is not what was written.
+    /// A segment is corrupt or missing.
     #[error("the log is damaged: {file} at byte {offset}: {reason}; remove this member's data and let it join again")]
     Segment {
-        /// Which.
+        /// Path of the segment.
         file: PathBuf,
-        /// Where.
+        /// Byte offset of the corruption.
         offset: usize,
-        /// What is wrong.
+        /// Description of the corruption.
         reason: &'static str,
     },
-    /// A record of ours fails its check.
+    /// A record failed validation.
     #[error("the log is damaged; remove this member's data and let it join again")]
     Damaged(#[from] Damaged),
 }
@@ -63,13 +63,13 @@ struct Newest {
     capacity: usize,
 }
 
-/// What readers see.
+/// The state that is shared with readers.
 struct Seen {
     index: Index,
     files: BTreeMap<u64, Arc<File>>,
 }
 
-/// The open files.
+/// A log device backed by segment files.
 pub struct Files {
     folder: PathBuf,
     newest: Mutex<Newest>,
@@ -80,7 +80,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Opens them. Only an incomplete last write is cut off; anything else that is not as it was written is an error.
+    /// Opens or creates the segments. A torn last write is truncated; any other corruption is an error.
     pub fn open(folder: &Path, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
         if folder.join(OLDER).exists() {
             return Err(OpenError::Older(folder.to_owned()));
@@ -108,7 +108,8 @@ impl Files {
             newest = Some(read_segment(folder, sequence, before, is_last, &mut index)?);
         }
         let newest = newest.ok_or_else(|| IoError::other("a segment disappeared"))?;
-        // A process that died may have left its last write, or a segment's name, unsynced: from now on both count as saved.
+        // A crash may have left the last write or a segment's directory entry unsynced, and both are treated as durable from here
+        // on.
         newest.file.sync_data()?;
         sync_folder(folder)?;
         let files = Self::of(folder, newest, (index, files), metrics, lock);
@@ -129,7 +130,7 @@ impl Files {
         Self { folder: folder.to_owned(), newest: Mutex::new(newest), spare, seen, metrics, _lock: lock }
     }
 
-    /// Writes and syncs; only the log's writer is here, and readers do not wait for it.
+    /// Writes and syncs one frame. Called only by the log writer; readers do not wait for the write.
     fn append(&self, records: &[Record]) -> Result<(), IoError> {
         let newest = &mut *self.newest.lock();
         let bytes = records.iter().map(bytes_of).sum::<usize>();
@@ -163,7 +164,7 @@ impl Files {
         Ok(())
     }
 
-    /// Goes on in a new segment with room for so many bytes at least.
+    /// Switches to a new segment with capacity for at least `bytes`.
     fn rotate(&self, newest: &mut Newest, bytes: usize) -> Result<(), IoError> {
         let blank = self.spare.lock().take(frame::bytes_of(bytes) * 2)?;
         let next = create(&self.folder, blank, newest.sequence + 1, offset32(newest.end), &self.seen.lock().index)?;
@@ -174,7 +175,7 @@ impl Files {
         Ok(())
     }
 
-    /// Removes segments that hold nothing any more, the oldest first: never one in the middle.
+    /// Deletes segments without live entries, oldest first, so that the sequence never has a gap.
     fn remove_useless(&self) -> Result<(), IoError> {
         let dropped = {
             let seen = &mut *self.seen.lock();
@@ -242,7 +243,7 @@ fn sync_folder(folder: &Path) -> Result<(), IoError> {
     File::open(folder)?.sync_all()
 }
 
-/// Numbers of the segments in order; they have no gap.
+/// The segments' sequence numbers in ascending order. Fails if there is a gap.
 pub(super) fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -259,7 +260,7 @@ pub(super) fn sequences(folder: &Path) -> Result<Vec<u64>, OpenError> {
     Ok(found)
 }
 
-/// Makes a segment of a blank one, which gets its name once its first frame is on disk.
+/// Turns a preallocated file into a segment. The file is renamed only after its first frame is durable.
 fn create(folder: &Path, blank: Blank, sequence: u64, previous_end: u32, index: &Index) -> Result<Newest, IoError> {
     let Blank { file, capacity } = blank;
     let mut frame = Frame::new(0, 0);
@@ -273,7 +274,7 @@ fn create(folder: &Path, blank: Blank, sequence: u64, previous_end: u32, index: 
     Ok(Newest { file: Arc::new(file), sequence, end: written.len(), capacity })
 }
 
-/// Reads a segment into the index. `before` is the one before it: its number, and where it ends.
+/// Reads a segment into the index. `before` is the previous segment's sequence number and end offset.
 fn read_segment(
     folder: &Path,
     sequence: u64,
@@ -296,7 +297,7 @@ fn read_segment(
                 }
                 offset = next;
             }
-            // A segment gets its name once its first frame is on disk.
+            // A segment is renamed only after its first frame is durable, so that frame cannot be torn.
             Found::Nothing | Found::Incomplete if offset == 0 => return Err(damaged(0, "its beginning is missing")),
             Found::Nothing => break false,
             Found::Incomplete if is_last => break true,
@@ -312,7 +313,7 @@ fn read_segment(
     Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
 }
 
-/// A segment says where the one before it ended: what is missing at an end is found so.
+/// Compares the previous segment's end with the offset in this segment's header, which detects writes missing from its tail.
 fn check_begin(parts: &[Part], before: Option<(u64, usize)>) -> Result<(), &'static str> {
     match (parts.first(), before) {
         (Some(Part::Begin(_)), None) => Ok(()),

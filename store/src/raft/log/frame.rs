@@ -9,14 +9,14 @@
 
 use super::device::Record;
 
-/// Frames begin at multiples of it; a divisor of the sector, so that no head lies in two of them.
+/// Alignment of frames. It divides the sector size, so that no header spans two sectors.
 pub const ALIGNMENT: usize = 16;
 const HEAD: usize = 16;
 const MARK: [u8; 4] = *b"Klog";
 const END: u8 = 0xff;
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
-/// The layout, in the first frame of each segment.
+/// The format version, stored in the first frame of each segment.
 const VERSION: u8 = 1;
 
 const BEGIN: u8 = 0;
@@ -26,42 +26,42 @@ const COMMITTED: u8 = 3;
 const TRUNCATED: u8 = 4;
 const PURGED: u8 = 5;
 
-/// Where an entry's record lies in its segment.
+/// The location of an entry's record within its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     /// Index of the entry.
     pub index: u64,
-    /// Bytes before the record.
+    /// Byte offset from the start of the segment.
     pub offset: u32,
-    /// Bytes of the record.
+    /// Length of the record in bytes.
     pub length: u32,
 }
 
-/// One part of a frame that was read.
+/// A decoded item of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The beginning of a segment: where the one before it ended.
+    /// The segment header, with the previous segment's end offset.
     Begin(u32),
-    /// An entry.
+    /// The location of an entry.
     Entry(Place),
-    /// Something else, as it was written.
+    /// Any record other than an entry.
     Record(Record),
 }
 
-/// What lies at a place of a segment.
+/// The result of parsing a segment at an offset.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
-    /// A frame, and where the next one begins.
+    /// A valid frame and the offset of the next one.
     Frame(Vec<Part>, usize),
-    /// Nothing was ever written from here on.
+    /// The rest of the segment is unwritten.
     Nothing,
-    /// The last write did not come to its end.
+    /// A torn last write.
     Incomplete,
-    /// Something that was written is no longer what it was.
+    /// Corrupt data, with a description.
     Damaged(&'static str),
 }
 
-/// A frame in the making.
+/// A frame under construction.
 pub struct Frame {
     bytes: Vec<u8>,
     places: Vec<Place>,
@@ -69,7 +69,7 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// An empty one, to be written at an offset.
+    /// Creates an empty frame to be written at `offset`.
     #[must_use]
     pub fn new(offset: u32, capacity: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEAD + capacity + ALIGNMENT);
@@ -77,7 +77,7 @@ impl Frame {
         Self { bytes, places: Vec::new(), offset }
     }
 
-    /// Begins a segment.
+    /// Adds the segment header.
     pub fn begin(&mut self, previous_end: u32) {
         self.bytes.extend([BEGIN, VERSION]);
         self.bytes.extend(previous_end.to_le_bytes());
@@ -120,7 +120,7 @@ impl Frame {
         length
     }
 
-    /// The bytes for that segment, and where its entries will lie.
+    /// Finishes the frame for segment `sequence`. Returns its bytes and the locations of its entries.
     #[must_use]
     pub fn seal(mut self, sequence: u64) -> (Vec<u8>, Vec<Place>) {
         let (head, body) = self.bytes.split_at_mut(HEAD);
@@ -137,7 +137,7 @@ impl Frame {
     }
 }
 
-/// Bytes of a frame with a body of that many at most.
+/// An upper bound on the size of a frame with a body of `body` bytes.
 #[must_use]
 pub const fn bytes_of(body: usize) -> usize {
     HEAD + body + 1 + ALIGNMENT
@@ -156,7 +156,7 @@ fn head_sum(start: &[u8], sequence: u64, offset: u32) -> u32 {
     hasher.finalize()
 }
 
-/// Length and checksum of the body, if a whole head lies there.
+/// The body's length and checksum, if there is a valid header at `offset`.
 fn head(segment: &[u8], offset: usize, sequence: u64) -> Option<(usize, u32)> {
     let head = segment.get(offset..offset + HEAD)?;
     let number = |at: usize| head[at..].first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
@@ -164,7 +164,7 @@ fn head(segment: &[u8], offset: usize, sequence: u64) -> Option<(usize, u32)> {
     is_whole.then_some((usize::try_from(number(0)?).ok()?, number(4)?))
 }
 
-/// The body of a whole frame.
+/// The body of the frame at `offset`, if the frame is valid.
 fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
     let (length, sum) = head(segment, offset, sequence)?;
     let body = segment.get(offset + HEAD..offset + HEAD + length)?;
@@ -172,7 +172,7 @@ fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
     (end == END && crc32fast::hash(body) == sum).then_some(body)
 }
 
-/// Looks at a place where a frame may begin.
+/// Parses the frame at `offset`, distinguishing unwritten space, a torn write and corruption.
 #[must_use]
 pub fn look(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if let Some(body) = body(segment, offset, sequence) {
@@ -190,7 +190,7 @@ pub fn look(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if lacks_something(segment, offset, sequence) { Found::Incomplete } else { Found::Damaged("its checksum does not match") }
 }
 
-/// Whether a part of the last write, which is no whole frame, never came.
+/// Whether an invalid last frame is torn, meaning that part of it never reached the disk.
 fn lacks_something(segment: &[u8], offset: usize, sequence: u64) -> bool {
     let rest = &segment[offset..];
     match head(segment, offset, sequence) {
@@ -198,7 +198,7 @@ fn lacks_something(segment: &[u8], offset: usize, sequence: u64) -> bool {
             let end = HEAD + length;
             rest.get(end).is_none_or(|byte| *byte == 0) || has_zero_sector(segment, offset, offset + end)
         }
-        // Its sector did not come, or it was cut within the head.
+        // The header's sector was not written, or the write ended within the header.
         None => is_zero(&rest[..HEAD.min(rest.len())]) || rest.len() < HEAD || (rest[12..HEAD] != MARK && is_zero(&rest[HEAD..])),
     }
 }
@@ -212,7 +212,7 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Takes a body apart; it begins at `base` of its segment.
+/// Decodes a frame body that starts at offset `base` of its segment.
 fn parts(body: &[u8], base: usize) -> Option<Vec<Part>> {
     let mut parts = Vec::new();
     let mut rest = Rest { bytes: body, taken: base };
@@ -236,7 +236,7 @@ fn parts(body: &[u8], base: usize) -> Option<Vec<Part>> {
     Some(parts)
 }
 
-/// What is left of a body.
+/// A cursor over the unread part of a frame body.
 struct Rest<'a> {
     bytes: &'a [u8],
     taken: usize,
@@ -276,7 +276,7 @@ mod tests {
         frame.seal(SEQUENCE).0
     }
 
-    /// Three writes, of which the last one has several sectors; and where each begins.
+    /// A segment with three frames, and their offsets. The last frame spans several sectors.
     fn segment() -> (Vec<u8>, [usize; 3]) {
         let writes = [
             vec![Record::Vote(b"vote".to_vec())],
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn frame_round_trips() {
         let records = [
             Record::Vote(b"v".to_vec()),
             Record::Committed(b"c".to_vec()),
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_write_that_was_cut_anywhere_is_incomplete() {
+    fn last_write_truncated_at_any_byte_is_incomplete() {
         let (whole, [_, _, last]) = segment();
         let end = whole.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         for cut in last + 1..=end {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_write_of_which_a_sector_never_came_is_incomplete() {
+    fn last_write_with_a_missing_sector_is_incomplete() {
         let (whole, [_, _, last]) = segment();
         for sector in (0..4).map(|number| number * SECTOR) {
             let mut bytes = whole.clone();
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_damage_wherever_it_is() {
+    fn any_flipped_bit_is_reported_as_corruption() {
         let (whole, begins) = segment();
         for (number, begin) in begins.into_iter().enumerate() {
             let end = begins.get(number + 1).copied().unwrap_or(whole.len());

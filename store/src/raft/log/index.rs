@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use super::device::Record;
 use super::frame::{Part, Place};
 
-/// Entries of one segment that are not cut off: the first one's index, and where each lies.
+/// The untruncated entries of one segment: the first index, and each entry's offset and length.
 #[derive(Debug, Default)]
 struct Run {
     first: u64,
@@ -20,14 +20,14 @@ impl Run {
     }
 }
 
-/// Segments from the oldest on, with the entries of each, and the newest record of each other kind.
+/// The entry locations of each segment, oldest first, and the latest vote, committed and purged records.
 #[derive(Debug, Default)]
 pub struct Index {
     runs: VecDeque<Run>,
     /// Number of the oldest segment.
     oldest: u64,
     purged_upto: Option<u64>,
-    /// The vote.
+    /// The latest vote record.
     pub vote: Option<Vec<u8>>,
     /// The last entry known to be committed.
     pub committed: Option<Vec<u8>>,
@@ -35,22 +35,22 @@ pub struct Index {
     pub purged: Option<Vec<u8>>,
 }
 
-/// An entry in the log, and the segment that it is in.
+/// A segment's sequence number and an entry's location in it.
 pub type Located = (u64, Place);
 
 impl Index {
-    /// Begins with that segment.
+    /// Creates an empty index whose first segment is `oldest`.
     #[must_use]
     pub fn new(oldest: u64) -> Self {
         Self { runs: VecDeque::from([Run::default()]), oldest, ..Self::default() }
     }
 
-    /// From now on it is the next segment.
+    /// Starts a new segment, to which subsequent entries belong.
     pub fn next_segment(&mut self) {
         self.runs.push_back(Run::default());
     }
 
-    /// Takes in a part of a frame of the newest segment. `None` where it does not fit to what came before.
+    /// Indexes a frame item of the newest segment. `None` if it would leave a gap.
     pub fn part(&mut self, part: Part) -> Option<()> {
         match part {
             Part::Begin(_) => Some(()),
@@ -62,7 +62,7 @@ impl Index {
         }
     }
 
-    /// Takes in an entry of the newest segment. `None` where one before it is missing.
+    /// Indexes an entry of the newest segment, replacing any from its index on. `None` if it would leave a gap.
     pub fn entry(&mut self, place: Place) -> Option<()> {
         let next = self.next();
         if next.is_some_and(|next| place.index < next) {
@@ -79,7 +79,7 @@ impl Index {
         Some(())
     }
 
-    /// Takes in anything else.
+    /// Applies a record other than an entry.
     pub fn record(&mut self, record: Record) {
         match record {
             Record::Entry(..) => {}
@@ -96,7 +96,7 @@ impl Index {
         }
     }
 
-    /// The newest record of each other kind, for the beginning of a segment.
+    /// The latest vote, purged and committed records, for the first frame of a new segment.
     #[must_use]
     pub fn positions(&self) -> Vec<Record> {
         let vote = self.vote.clone().map(Record::Vote);
@@ -127,7 +127,7 @@ impl Index {
         self.range(next - 1, next).into_iter().next()
     }
 
-    /// Entries from one index up to before another.
+    /// Locates the entries in `start..end`.
     #[must_use]
     pub fn range(&self, start: u64, end: u64) -> Vec<Located> {
         let start = start.max(self.purged_upto.map_or(0, |upto| upto + 1));
@@ -144,7 +144,7 @@ impl Index {
         found
     }
 
-    /// Forgets segments from the oldest on that hold nothing any more, the newest apart; returns their numbers.
+    /// Drops the leading segments that have no live entries, but never the newest. Returns their sequence numbers.
     pub fn drop_useless(&mut self) -> Vec<u64> {
         let upto = self.purged_upto;
         let mut dropped = Vec::new();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_is_gone_and_written_anew() {
+    fn truncated_entries_are_removed_and_can_be_rewritten() {
         let mut index = index();
         index.record(Record::Truncated(13));
         assert_eq!(index.last(), Some((3, place(12))));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_go_once_all_of_them_is_purged() {
+    fn fully_purged_segments_are_dropped() {
         let mut index = index();
         index.record(Record::Purged(15, b"p".to_vec()));
         assert_eq!(index.drop_useless(), [3]);

@@ -16,11 +16,11 @@ use crate::limits::{LOG_CACHE_BYTES_MAX, LOG_COMMANDS_MAX, LOG_WAITING_BYTES_MAX
 use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
 
-/// Who is told that a write is on disk.
+/// The completion to signal once a write is durable.
 pub enum Done {
-    /// openraft.
+    /// An openraft callback.
     Flushed(IOFlushed<Config>),
-    /// A caller of ours.
+    /// A channel to a waiting caller.
     Signal(oneshot::Sender<Result<(), IoError>>),
 }
 
@@ -28,7 +28,7 @@ impl Done {
     fn report(self, result: Result<(), IoError>) {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
-            // The caller may have gone.
+            // The receiver may have been dropped.
             Self::Signal(sender) => drop(sender.send(result)),
         }
     }
@@ -36,28 +36,28 @@ impl Done {
 
 /// One write, in the order of the log.
 pub enum Command {
-    /// Entries, and how often the log had been cut when they were queued.
+    /// Appends entries. Includes the log's truncation count at the time they were queued.
     Append(Vec<Entry>, u64, Done),
-    /// A vote's record.
+    /// Saves an encoded vote.
     Vote(Vec<u8>, Done),
-    /// Everything from an index on goes.
+    /// Removes all entries from an index on.
     Truncate(u64, Done),
-    /// Everything up to an index goes; its record stays. Nobody waits for that.
+    /// Removes all entries up to an index and saves the purged log ID. Completion is not reported.
     Purge(u64, Vec<u8>),
 }
 
 impl Command {
-    /// The memory that it holds while it waits.
+    /// The command's memory use while it is queued, in bytes.
     fn weight(&self) -> usize {
         let entries = if let Self::Append(entries, ..) = self { entries.iter().map(weight).sum::<usize>() } else { 0 };
         entries + std::mem::size_of::<Self>()
     }
 }
 
-/// A command, and the room that it takes until it is written.
+/// A command and the queue capacity that it holds until it is written.
 type Waiting = (Command, OwnedSemaphorePermit);
 
-/// The way to the writer, which ends when the last way is dropped.
+/// A handle to the log writer, which stops when the last handle is dropped.
 pub struct Writer {
     commands: mpsc::Sender<Waiting>,
     /// Bytes that may still be queued.
@@ -65,7 +65,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts it.
+    /// Spawns the writer.
     pub fn start(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>) -> Result<Self, IoError> {
         let (commands, receiver) = mpsc::channel(LOG_COMMANDS_MAX);
         crate::blocking::apart("kontiki-log", run(device, memory, metrics, receiver))?;
@@ -96,7 +96,7 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
         fail_points::reach(FailPoint::AfterSave);
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log; this member stops");
-            // Those who wait behind it are told too: a purge has nobody who would be.
+            // Fail the queued commands too. If the failed write was a purge, no caller would otherwise see the error.
             commands.close();
             while let Some((next, _)) = commands.recv().await {
                 group.add(next);
@@ -111,7 +111,7 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
             return;
         }
     }
-    // The last one: what was committed since the last write is known at the next start.
+    // On shutdown, save the latest committed position for the next start.
     let record = memory.lock().committed_record(None);
     if let Some(record) = record
         && let Err(error) = device.write(vec![record]).await
@@ -154,20 +154,20 @@ impl Group {
     }
 }
 
-/// What is known without the disk: the state, and the newest entries.
+/// The in-memory log state and a cache of the newest entries.
 pub struct Memory {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// Whether the disk knows an earlier one.
+    /// Whether `committed` is newer than the position on disk.
     committed_unsaved: bool,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
-    /// The end of the log without a gap; all that is not yet on disk is in it.
+    /// A contiguous suffix of the log, which includes every entry that is not on disk yet.
     tail: VecDeque<Entry>,
     bytes: usize,
     /// The first index that may not be on disk yet.
     unwritten: u64,
-    /// How often the end was cut off: what the thread says of entries before a cut no longer counts.
+    /// Number of truncations, used to ignore completions of writes that were queued before the latest one.
     cuts: u64,
 }
 
@@ -192,7 +192,7 @@ impl Memory {
         })
     }
 
-    /// Adds entries at the end; returns how often the log was cut so far.
+    /// Appends entries and returns the current truncation count.
     pub fn append(&mut self, entries: &[Entry]) -> u64 {
         let Some(first) = entries.first() else {
             return self.cuts;
@@ -207,14 +207,14 @@ impl Memory {
         self.cuts
     }
 
-    /// That entry is committed.
+    /// Updates the committed position, which a later write saves.
     pub fn commit(&mut self, committed: LogId) {
         self.committed_unsaved |= self.committed != Some(committed);
         self.committed = Some(committed);
     }
 
-    /// The record of the committed position if the disk knows an earlier one, for a write that ends with entry `last`. A
-    /// position whose entry is not on disk with it waits.
+    /// The record of an unsaved committed position, to include in a write that ends with entry `last`. It is deferred if the
+    /// committed entry would not be on disk after that write.
     fn committed_record(&mut self, last: Option<(u64, u64)>) -> Option<Record> {
         let committed = self.committed.filter(|_| self.committed_unsaved)?;
         let there = last.map_or(self.unwritten, |(last, _)| self.unwritten.max(last + 1));
@@ -225,7 +225,7 @@ impl Memory {
         Some(Record::Committed(codec::log_id(codec::COMMITTED_KEY, &committed)))
     }
 
-    /// Everything up to an index is on disk, unless the log was cut since.
+    /// Marks the entries up to `last` as durable, unless the log was truncated after they were queued.
     pub fn written(&mut self, last: u64, cuts: u64) {
         if cuts == self.cuts {
             self.unwritten = self.unwritten.max(last + 1);
@@ -253,7 +253,7 @@ impl Memory {
         }
     }
 
-    /// Entries of an interval, or the first index in memory if it begins before that.
+    /// Returns the cached entries in `start..end`. If `start` is before the cache, the error is the first cached index.
     pub fn read(&self, start: u64, end: u64) -> Result<Vec<Entry>, u64> {
         let first = self.first();
         if start >= end || start >= self.next() {
@@ -267,7 +267,7 @@ impl Memory {
         Ok(self.tail.iter().skip(skip).take(count).cloned().collect())
     }
 
-    /// The index from which on entries are in memory.
+    /// The first cached index.
     pub fn first(&self) -> u64 {
         self.tail.front().map_or(self.next(), |entry| entry.log_id.index)
     }
@@ -318,7 +318,7 @@ mod tests {
     use crate::raft::log::device::Held;
     use crate::raft::types::{LeaderId, Payload};
 
-    /// An empty disk whose first write takes a minute, and the others no time.
+    /// An empty disk whose first write takes a minute. Later writes complete immediately.
     #[derive(Default)]
     struct SlowAtFirst {
         begun: AtomicBool,
@@ -349,11 +349,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_reported_in_their_order_and_none_before_a_slow_one() {
+    async fn completions_stay_in_order_behind_a_slow_write() {
         let device = Arc::new(SlowAtFirst::default());
         let memory = Arc::new(Mutex::new(Memory::load(&*device).unwrap()));
         let writer = Writer::start(device.clone(), memory, Arc::default()).unwrap();
-        // It gives them in the order in which they were woken.
+        // `FuturesUnordered` yields futures in the order in which they were woken.
         let mut reports = FuturesUnordered::new();
         for index in 0..4_u64 {
             let (sender, receiver) = oneshot::channel();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_from_before_a_cut_says_nothing_of_the_entries_in_its_place() {
+    fn write_queued_before_truncation_does_not_mark_new_entries_durable() {
         let mut memory = Memory::load(&SlowAtFirst::default()).unwrap();
         let before = memory.append(&[entry(1, 0), entry(1, 1), entry(1, 2)]);
         memory.truncate(1, Some(entry(1, 0).log_id));

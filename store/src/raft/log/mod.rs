@@ -34,7 +34,7 @@ use crate::limits::APPEND_BYTES_MAX;
 use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
 
-/// Entries that are read together for an append: each may be as large as a request.
+/// Number of entries read at a time to build an append. Each may be as large as a request.
 const ENTRIES_READ: u64 = 16;
 
 /// The log of one member; clones share it.
@@ -55,44 +55,44 @@ impl LogStore {
         Self::over(Arc::new(Files::open(path, metrics.clone())?), metrics)
     }
 
-    /// Whether a directory has nothing of one.
+    /// Whether the directory is absent or contains no segments.
     #[must_use]
     pub fn is_missing(path: &Path) -> bool {
         !path.exists() || files::sequences(path).is_ok_and(|sequences| sequences.is_empty())
     }
 
-    /// Goes on with what a device holds.
+    /// Opens the log stored on `device`.
     pub fn over(device: Arc<dyn Device>, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
         let memory = Arc::new(parking_lot::Mutex::new(io::Memory::load(device.as_ref())?));
         let writer = Writer::start(device.clone(), memory.clone(), metrics)?;
         Ok(Self { shared: Arc::new(Shared { device, memory, writer }) })
     }
 
-    /// All entries from an index on, as they are on disk. Blocks.
+    /// Reads all entries from `index` on from disk. Blocks.
     pub fn read_from(&self, index: u64) -> Result<Vec<Entry>, IoError> {
         self.read(index, u64::MAX)
     }
 
-    /// Whether a member has ever taken part in consensus with it.
+    /// Whether a vote is stored, meaning that a member has participated in Raft with this log.
     #[must_use]
     pub fn has_vote(&self) -> bool {
         self.shared.memory.lock().vote.is_some()
     }
 
-    /// The first index that it may still have.
+    /// The first index that has not been purged.
     #[must_use]
     pub fn begin(&self) -> u64 {
         self.shared.memory.lock().purged.map_or(0, |purged| purged.index + 1)
     }
 
-    /// Entries from one index up to before another, as they are on disk. Blocks.
+    /// Reads the entries in `start..end` from disk. Blocks.
     pub fn read(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         let entry = |(index, record): (u64, Vec<u8>)| codec::to_entry(&codec::entry_key(index), &record).map_err(IoError::other);
         self.shared.device.read(start, end)?.into_iter().map(entry).collect()
     }
 
-    /// Reads from an index on: in place what is in memory, the rest on a thread apart. A follower that is far behind takes appends as fast as
-    /// they are made, so whoever made them in place would never give way to the writes of others.
+    /// Runs `read` inline if `start` is cached, and on the blocking pool otherwise. A lagging follower accepts appends as fast as
+    /// they are built, so inline disk reads would never yield to other writes.
     async fn reading(
         &self,
         start: u64,
@@ -105,7 +105,7 @@ impl LogStore {
         crate::blocking::run(move || read(&log)).await.map_err(IoError::other)?
     }
 
-    /// Entries from one index up to before another, wherever they are. Blocks for those that are not in memory.
+    /// Reads the entries in `start..end` from the cache or the disk. Blocks for entries that are not cached.
     fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         let (mut entries, mut next) = (Vec::new(), start);
         loop {
@@ -114,12 +114,12 @@ impl LogStore {
                 Ok(all) if next == start => return Ok(all),
                 Ok(rest) => {
                     entries.extend(rest);
-                    // The disk may not know of a purge yet: it still has some of those entries, and never got others.
+                    // A purge may not have reached the disk yet, which may then hold only some of the purged entries.
                     let begin = self.begin();
                     entries.retain(|entry| entry.log_id.index >= begin);
                     return Ok(entries);
                 }
-                // What is before that is on disk, or purged. More may leave memory while it is read.
+                // Earlier entries are on disk or purged. More may be evicted from the cache during the read.
                 Err(first_cached) => {
                     entries.extend(self.read(next, end.min(first_cached))?);
                     next = first_cached;
@@ -128,7 +128,7 @@ impl LogStore {
         }
     }
 
-    /// As many of them as one append takes; none unless the first is there.
+    /// Reads as many entries as fit in one append; none if the entry at `start` is missing.
     fn append_from(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         let (mut fitting, mut bytes) = (Vec::new(), 0);
         let mut next = start;
@@ -174,10 +174,9 @@ impl RaftLogReader<Config> for LogStore {
         self.reading(start, move |log| log.entries(start, end)).await
     }
 
-    /// What replication sends after its `start - 1`: nothing at all where the entry at `start` has been
-    /// purged. openraft would send whatever comes first, and a follower would take it for the next one;
-    /// of an empty answer it makes a heartbeat, and the follower's reply leads to a snapshot. Never more than a follower takes
-    /// in one message.
+    /// The entries to replicate after `start - 1`, limited to one message. Returns none if `start` has been purged: openraft
+    /// would send the first entry returned, and the follower would treat it as the next one. An empty result becomes a heartbeat,
+    /// whose response triggers a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         self.reading(start, move |log| log.append_from(start, end)).await
     }
@@ -209,7 +208,7 @@ impl RaftLogStorage<Config> for LogStore {
         let Some(committed) = committed else {
             return Ok(());
         };
-        // Only a lower bound, so it rides along with the next write.
+        // The position is only a lower bound, so saving it can wait for the next write.
         self.shared.memory.lock().commit(committed);
         Ok(())
     }
@@ -235,9 +234,9 @@ impl RaftLogStorage<Config> for LogStore {
         self.wait(|done| Command::Truncate(next, done)).await
     }
 
-    /// Waits for no disk, for heartbeats would wait too. It keeps its place in the order of writes: a crash that takes it
-    /// takes all that came later. The log is then longer than it need be, or ends before the state: such a one is purged at the
-    /// next start.
+    /// Does not wait for the disk, because that would delay heartbeats. The purge stays ordered with other writes, so a crash
+    /// that loses it also loses all later ones. The log is then longer than necessary, or ends before the state, in which case it
+    /// is purged at the next start.
     async fn purge(&mut self, log_id: LogId) -> Result<(), IoError> {
         self.shared.memory.lock().purge(log_id);
         let record = codec::log_id(codec::PURGED_KEY, &log_id);

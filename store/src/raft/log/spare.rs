@@ -17,21 +17,21 @@ use nix::fcntl::{FallocateFlags, fallocate};
 
 use crate::limits::LOG_SEGMENT_BYTES;
 
-/// A segment that is not ready yet.
+/// File name of the segment that is being prepared.
 pub const UNFINISHED: &str = "unfinished";
-/// Zeros that are written and synced at once: few, for the log's own syncs wait in the same queue of the disk.
+/// Bytes of zeros per write and sync. Kept small, because the log's own syncs share the disk queue.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// A file for a segment, without its first frame.
+/// A preallocated segment file that has no first frame yet.
 pub struct Blank {
     /// The file, still under the name [`UNFINISHED`].
     pub file: File,
-    /// Bytes that there is room for.
+    /// The allocated size in bytes.
     pub capacity: usize,
 }
 
 impl Blank {
-    /// Makes one. Its room is taken on the disk, so that a full one is noticed here and not in the middle of a write.
+    /// Creates the file and allocates its space, so that a full disk is detected here and not in the middle of a write.
     pub fn reserve(folder: &Path, capacity: usize) -> Result<Self, IoError> {
         let path = folder.join(UNFINISHED);
         let file = OpenOptions::new().create(true).truncate(true).read(true).write(true).mode(0o600).open(path)?;
@@ -43,7 +43,7 @@ impl Blank {
         Ok(Self { file, capacity })
     }
 
-    /// Writes zeros into all of it, unless told to end.
+    /// Fills the file with zeros, stopping early if `is_over` is set.
     pub fn fill(mut self, is_over: &AtomicBool) -> Result<Self, IoError> {
         let zeros = vec![0; PIECE_BYTES.min(self.capacity)];
         let mut left = self.capacity;
@@ -57,34 +57,34 @@ impl Blank {
     }
 }
 
-/// A segment that a thread fills.
+/// A segment that a background thread is filling.
 struct Making {
     is_over: Arc<AtomicBool>,
     thread: JoinHandle<Result<Blank, IoError>>,
 }
 
 impl Making {
-    /// Has it end with the piece that is being written, and waits for that.
+    /// Stops the thread after its current chunk and waits for it.
     fn stop(self) -> Option<Blank> {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.join().ok()?.ok()
     }
 }
 
-/// Makes the next segment ready on a thread of its own.
+/// Prepares the next segment on a background thread.
 pub struct Spare {
     folder: PathBuf,
     making: Option<Making>,
 }
 
 impl Spare {
-    /// For the segments of a folder.
+    /// Creates an idle preallocator for the log directory `folder`.
     #[must_use]
     pub fn new(folder: &Path) -> Self {
         Self { folder: folder.to_owned(), making: None }
     }
 
-    /// Begins with it, unless that was done already.
+    /// Starts preparing a segment, unless that has already been started.
     pub fn prepare(&mut self) {
         if self.making.is_none() {
             let folder = self.folder.clone();
@@ -92,7 +92,7 @@ impl Spare {
         }
     }
 
-    /// Without a thread the next segment is made when it is needed.
+    /// Runs `make` on a new thread. If spawning fails, the next segment is created on demand.
     fn begin(&mut self, make: impl FnOnce(&AtomicBool) -> Result<Blank, IoError> + Send + 'static) {
         let is_over = Arc::<AtomicBool>::default();
         let told = is_over.clone();
@@ -100,7 +100,8 @@ impl Spare {
         self.making = thread.ok().map(|thread| Making { is_over, thread });
     }
 
-    /// A file with room for so many bytes: the one that is being made ready, as far as it is, if it is large enough.
+    /// Returns a file of at least `bytes`: the prepared one if it is large enough, even if only partly filled, and otherwise a
+    /// new one.
     pub fn take(&mut self, bytes: usize) -> Result<Blank, IoError> {
         match self.making.take().and_then(Making::stop) {
             Some(blank) if blank.capacity >= bytes => Ok(blank),
@@ -110,7 +111,7 @@ impl Spare {
 }
 
 impl Drop for Spare {
-    /// Whoever opens the folder next makes files of the same name.
+    /// Stops the thread, because the next user of the directory creates a file with the same name.
     fn drop(&mut self) {
         drop(self.making.take().and_then(Making::stop));
     }
@@ -125,14 +126,14 @@ mod tests {
 
     use super::*;
 
-    /// Whether something was written to the last byte: filesystems take room that was only reserved for a hole.
+    /// Whether the last byte has been written. File systems report space that is only reserved as a hole.
     fn is_written(blank: &Blank) -> bool {
         let last = i64::try_from(blank.capacity).unwrap() - 1;
         lseek(&blank.file, last, Whence::SeekData) == Ok(last)
     }
 
     #[test]
-    fn the_next_segment_is_written_all_over_before_it_is_used() {
+    fn next_segment_is_zero_filled_before_use() {
         let folder = tempfile::tempdir().unwrap();
         let mut spare = Spare::new(folder.path());
         spare.prepare();
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_is_needed_sooner_is_used_as_far_as_it_is_ready() {
+    fn segment_needed_early_is_used_without_waiting_for_fill() {
         let folder = tempfile::tempdir().unwrap();
         let mut spare = Spare::new(folder.path());
         let (path, capacity) = (folder.path().to_owned(), LOG_SEGMENT_BYTES + 1);

@@ -21,13 +21,13 @@ enum Health {
     Broken,
 }
 
-/// Real files, which take no write at first.
+/// Real segment files whose writes are initially stalled.
 struct Disk {
     files: Files,
     health: watch::Sender<Health>,
-    /// How many records each write had.
+    /// The number of records in each write.
     writes: Mutex<Vec<usize>>,
-    /// What happens while the next read takes its time.
+    /// A callback to run during the next read.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -52,7 +52,7 @@ impl Device for Disk {
     }
 }
 
-/// A log whose entries 0 to 4 are on the disk alone, which stalls.
+/// A log on a stalled disk. Entries 0 to 4 are on disk but not cached.
 async fn stalled(folder: &Path) -> (LogStore, Arc<Disk>) {
     let files = Files::open(folder, Arc::default()).unwrap();
     files.write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect()).await.unwrap();
@@ -61,7 +61,7 @@ async fn stalled(folder: &Path) -> (LogStore, Arc<Disk>) {
     (LogStore::over(disk.clone(), Arc::default()).unwrap(), disk)
 }
 
-/// Time stands still for as long as anybody has something to do.
+/// Waits until all other tasks are idle: the paused clock advances only then.
 async fn settle() {
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
@@ -78,7 +78,7 @@ async fn indexes(log: &mut LogStore) -> Vec<u64> {
     log.try_get_log_entries(0..100).await.unwrap().iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// Where the log begins after a power cut at this moment, and its entries.
+/// The first index and the entries that the log would have after a power failure at this point.
 async fn after_a_crash(folder: &Path) -> (u64, Vec<u64>) {
     let copied = tempfile::tempdir().unwrap();
     copy(folder, copied.path());
@@ -87,7 +87,7 @@ async fn after_a_crash(folder: &Path) -> (u64, Vec<u64>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purge_waits_for_no_disk_and_what_follows_a_snapshot_is_never_there_without_it() {
+async fn purge_does_not_block_and_is_durable_before_later_appends() {
     let folder = tempfile::tempdir().unwrap();
     let (mut log, disk) = stalled(folder.path()).await;
     append(&log, 5..7).await;
@@ -105,7 +105,7 @@ async fn a_purge_waits_for_no_disk_and_what_follows_a_snapshot_is_never_there_wi
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_leaves_memory_while_the_disk_is_read_leaves_no_hole_and_takes_no_end_along() {
+async fn purge_during_disk_read_causes_no_gap_or_lost_tail() {
     let folder = tempfile::tempdir().unwrap();
     let (mut log, disk) = stalled(folder.path()).await;
     append(&log, 5..9).await;
@@ -115,7 +115,7 @@ async fn what_leaves_memory_while_the_disk_is_read_leaves_no_hole_and_takes_no_e
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_behind_a_purge_that_fails_is_told() {
+async fn failed_purge_fails_queued_appends() {
     let folder = tempfile::tempdir().unwrap();
     let (mut log, disk) = stalled(folder.path()).await;
     log.purge(entry(2).log_id).now_or_never().unwrap().unwrap();

@@ -46,8 +46,8 @@ pub(super) fn open(path: &Path) -> Result<LogStore, OpenError> {
     LogStore::open(path, Arc::new(Metrics::default()))
 }
 
-/// Writes ten entries, each with a sync of its own, and copies what is on disk then, as after a power cut; returns the
-/// segment in the copy.
+/// Writes and syncs ten entries one by one, then copies the files to `path`, simulating a power failure. Returns the copied
+/// segment.
 async fn ten_entries(path: &Path) -> PathBuf {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path()).unwrap();
@@ -66,9 +66,9 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Consensus has one thread on a small machine, and a follower that is far behind asks for append after append.
+/// Raft runs on one thread, and a lagging follower causes a continuous series of reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn who_reads_old_entries_gives_way_to_others() {
+async fn reading_uncached_entries_yields_to_other_tasks() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path()).unwrap();
     log.blocking_append((0..10).map(entry)).await.unwrap();
@@ -85,7 +85,7 @@ async fn who_reads_old_entries_gives_way_to_others() {
 }
 
 #[tokio::test]
-async fn an_append_has_no_more_than_a_follower_takes() {
+async fn append_size_is_limited() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path()).unwrap();
     let bytes = APPEND_BYTES_MAX / 4;
@@ -103,7 +103,7 @@ async fn an_append_has_no_more_than_a_follower_takes() {
 }
 
 #[tokio::test]
-async fn what_was_written_is_there_after_a_restart() {
+async fn entries_and_vote_survive_restart() {
     let folder = tempfile::tempdir().unwrap();
     ten_entries(folder.path()).await;
     let mut log = open(folder.path()).unwrap();
@@ -113,7 +113,7 @@ async fn what_was_written_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn replication_gets_nothing_from_behind_a_purged_gap() {
+async fn replication_read_from_purged_index_returns_nothing() {
     let folder = tempfile::tempdir().unwrap();
     ten_entries(folder.path()).await;
     let mut log = open(folder.path()).unwrap();
@@ -123,7 +123,7 @@ async fn replication_gets_nothing_from_behind_a_purged_gap() {
 }
 
 #[test]
-fn a_record_of_ours_with_a_wrong_checksum_is_refused() {
+fn record_with_wrong_checksum_is_rejected() {
     let key = codec::entry_key(7);
     let mut record = codec::entry(&entry(7));
     assert_eq!(codec::to_entry(&key, &record).unwrap(), entry(7));
@@ -135,20 +135,20 @@ fn a_record_of_ours_with_a_wrong_checksum_is_refused() {
 }
 
 #[test]
-fn a_record_of_an_unknown_version_is_refused() {
+fn record_with_unknown_version_is_rejected() {
     let mut record = codec::entry(&entry(7));
     record[0] += 1;
     let error = codec::to_entry(&codec::entry_key(7), &record).unwrap_err();
     assert_eq!(error.to_string(), "record e7 of the log is damaged: its version is unknown");
 }
 
-/// The last byte that was written.
+/// The offset of the last non-zero byte.
 fn end(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_incomplete_last_write_is_cut_off() {
+async fn torn_last_write_is_truncated() {
     let folder = tempfile::tempdir().unwrap();
     let file = ten_entries(folder.path()).await;
     let mut bytes = std::fs::read(&file).unwrap();
@@ -157,14 +157,14 @@ async fn an_incomplete_last_write_is_cut_off() {
     std::fs::write(&file, bytes).unwrap();
     let mut log = open(folder.path()).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(entry(8).log_id));
-    // What is written now does not run into what was left of it.
+    // Remnants of the torn write must not corrupt the next one.
     log.blocking_append([entry(9)]).await.unwrap();
     drop(log);
     let mut log = reopen(folder.path());
     assert_eq!(log.try_get_log_entries(8..20).await.unwrap(), vec![entry(8), entry(9)]);
 }
 
-/// The writer of a log that was just dropped may have it for a moment longer.
+/// Opens the log, retrying while the writer of a just-dropped instance still holds the lock.
 fn reopen(path: &Path) -> LogStore {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
@@ -178,7 +178,7 @@ fn reopen(path: &Path) -> LogStore {
 }
 
 #[tokio::test]
-async fn a_log_has_one_member() {
+async fn log_cannot_be_opened_twice() {
     let folder = tempfile::tempdir().unwrap();
     let _log = open(folder.path()).unwrap();
     assert!(matches!(open(folder.path()), Err(OpenError::InUse(_))));
@@ -190,7 +190,7 @@ fn refused(folder: &Path, expected: &str) {
 }
 
 #[tokio::test]
-async fn damage_stops_the_member() {
+async fn corrupt_segment_fails_open() {
     let folder = tempfile::tempdir().unwrap();
     let file = ten_entries(folder.path()).await;
     let bytes = std::fs::read(&file).unwrap();
@@ -203,7 +203,7 @@ async fn damage_stops_the_member() {
 }
 
 #[tokio::test]
-async fn what_an_older_version_wrote_is_left_alone() {
+async fn legacy_log_format_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("CURRENT"), "MANIFEST-000005").unwrap();
     assert!(matches!(open(folder.path()), Err(OpenError::Older(_))));
@@ -221,7 +221,7 @@ fn segments(path: &Path) -> Vec<PathBuf> {
     segments
 }
 
-/// Ten entries in segments of two, after a first one with the vote alone; and a committed position.
+/// Writes a vote, ten large entries across several segments, and a committed position.
 async fn many_segments(path: &Path) {
     let mut log = open(path).unwrap();
     log.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
@@ -232,7 +232,7 @@ async fn many_segments(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn segments_go_with_their_last_entry_and_take_nothing_along() {
+async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     let folder = tempfile::tempdir().unwrap();
     many_segments(folder.path()).await;
     let mut log = reopen(folder.path());
@@ -240,7 +240,7 @@ async fn segments_go_with_their_last_entry_and_take_nothing_along() {
     let before = segments(folder.path()).len();
     assert_eq!(before, 5);
     log.purge(large(6).log_id).await.unwrap();
-    // This cuts nothing off, and waits for the writes before it.
+    // A no-op truncation, used to wait for the preceding writes.
     log.truncate_after(Some(large(9).log_id)).await.unwrap();
     assert_eq!(segments(folder.path()).len(), 2);
     assert_eq!(log.try_get_log_entries(0..20).await.unwrap(), (7..10).map(large).collect::<Vec<_>>());
@@ -256,7 +256,7 @@ async fn segments_go_with_their_last_entry_and_take_nothing_along() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_segment_that_lost_its_end_or_is_gone_stops_the_member() {
+async fn truncated_or_missing_segment_fails_open() {
     let folder = tempfile::tempdir().unwrap();
     many_segments(folder.path()).await;
     drop(reopen(folder.path()));
@@ -271,7 +271,7 @@ async fn a_segment_that_lost_its_end_or_is_gone_stops_the_member() {
         refused(copied.path(), expected);
     };
     refuse("more was written after it");
-    // Back to where only its first write is left.
+    // Erase everything after the segment's first frame.
     cut[1 << 20..].fill(0);
     let begin = cut.windows(4).rposition(|mark| mark == b"Klog").unwrap() - 12;
     cut[begin..].fill(0);

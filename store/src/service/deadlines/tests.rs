@@ -8,7 +8,7 @@ const FIRST: LeaderId = LeaderId { term: 1, node_id: 1 };
 const NEXT: LeaderId = LeaderId { term: 3, node_id: 1 };
 
 #[test]
-fn deadlines_begin_when_a_lease_is_seen_and_end_once() {
+fn deadlines_start_when_first_seen_and_reset_with_new_leader() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     let two = [((1, 7), 5, 5), ((2, 7), 60, 60)];
     assert!(deadlines.begin(FIRST));
@@ -20,10 +20,10 @@ fn deadlines_begin_when_a_lease_is_seen_and_end_once() {
 }
 
 #[test]
-fn what_is_renewed_before_a_new_leader_first_looks_stays_renewed() {
+fn renewal_before_new_leaders_first_scan_is_kept() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     assert!(deadlines.begin(FIRST));
-    // Ten seconds were left of this lease when that was noted last. Its holder comes first.
+    // The last checkpoint left this lease ten seconds. Its holder renews before the first scan.
     let noted = ((1, 7), 1000, 10);
     assert!(deadlines.end(NEXT, noted, true, now).is_some());
     assert!(!deadlines.begin(NEXT) && !deadlines.begin(FIRST));
@@ -31,7 +31,7 @@ fn what_is_renewed_before_a_new_leader_first_looks_stays_renewed() {
 }
 
 #[test]
-fn a_lease_that_is_over_is_not_renewed_any_more() {
+fn expired_lease_cannot_be_renewed() {
     let (begin, lease) = (Instant::now(), ((1, 7), 5, 5));
     for (leader, after, renew, end) in [
         (FIRST, 4, false, Some(5)),
@@ -49,7 +49,7 @@ fn a_lease_that_is_over_is_not_renewed_any_more() {
 }
 
 #[test]
-fn an_identifier_that_is_granted_again_begins_anew() {
+fn regranted_lease_id_gets_a_new_deadline() {
     let mut deadlines = Deadlines::default();
     let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(6));
     assert!(deadlines.expired(&[((1, 7), 5, 5)], now).is_empty());
@@ -58,7 +58,7 @@ fn an_identifier_that_is_granted_again_begins_anew() {
 }
 
 #[test]
-fn leases_are_spared_unless_they_are_over_or_have_time_enough() {
+fn quorum_loss_extends_only_leases_about_to_expire() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     let leases = [((1, 7), 4, 4), ((2, 7), 5, 5), ((3, 7), 60, 60)];
     deadlines.expired(&leases, now);
@@ -68,7 +68,7 @@ fn leases_are_spared_unless_they_are_over_or_have_time_enough() {
 }
 
 #[test]
-fn no_lease_ends_while_its_leader_stands_still_whoever_comes_first_afterwards() {
+fn no_lease_expires_during_a_leader_stall() {
     let leases = [((1, 7), 2, 2), ((2, 7), 5, 5)];
     for holder_is_first in [false, true] {
         let (mut deadlines, now) = (Deadlines::default(), Instant::now());
@@ -85,7 +85,7 @@ fn no_lease_ends_while_its_leader_stands_still_whoever_comes_first_afterwards() 
 }
 
 #[test]
-fn a_new_leader_goes_on_where_long_leases_were_noted() {
+fn new_leader_resumes_long_leases_from_checkpoints() {
     let mut deadlines = Deadlines::default();
     let now = Instant::now();
     let leases = [((1, 7), 5, 5), ((2, 7), 1000, 1000)];
@@ -100,7 +100,7 @@ fn a_new_leader_goes_on_where_long_leases_were_noted() {
 }
 
 #[test]
-fn all_long_leases_are_noted_however_many_there_are() {
+fn all_long_leases_are_checkpointed_in_batches() {
     let (mut deadlines, now) = (Deadlines::default(), Instant::now());
     let leases: Vec<Lease> = (1..=2500).map(|id| ((id, 7), 1000, 1000)).collect();
     deadlines.expired(&leases, now);
@@ -121,7 +121,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        // In thousandths of a lease's time.
+        // In thousandths of the lease's TTL.
         4 => (0..600_u64).prop_map(|part| Step::Pass(Duration::from_millis(part))),
         1 => Just(Step::Renew),
         4 => Just(Step::Look),
@@ -133,13 +133,14 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn a_lease_ends_neither_early_nor_late_and_stays_over_whatever_happens(
+    fn lease_expires_neither_early_nor_late_and_stays_expired(
         ttl in prop_oneof![2..6_u32, 301..1000_u32],
         steps in prop::collection::vec(step(), 0..60),
     ) {
         let (mut deadlines, mut leader, mut now) = (Deadlines::default(), FIRST, Instant::now());
         let (whole, mut lease) = (seconds(ttl.into()), ((1, 7), i64::from(ttl), i64::from(ttl)));
-        // What its holder relies on; when this leader has to end it, once it has seen it; and whether it has said so.
+        // The deadline promised to the holder; the latest allowed expiry once this leader has seen the lease; whether it was
+        // reported as expired.
         let (mut promised, mut latest, mut was_over) = (now + whole, None, false);
         for step in steps {
             match step {

@@ -42,7 +42,7 @@ fn everything() -> KeyRange {
     KeyRange::new(&key(0), &key(999))
 }
 
-/// Applies transactions as one entry, and compares their answers.
+/// Applies transactions as one entry and compares the responses with the model's.
 fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIterator<Item = pb::TxnRequest>) {
     let transactions: Vec<_> = transactions.into_iter().collect();
     let answers = real.apply(&transactions.iter().cloned().map(Operation::Txn).collect::<Vec<_>>());
@@ -51,7 +51,7 @@ fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIter
     }
 }
 
-/// With the even keys below 100, many of which are equal in whatever they are sorted by.
+/// Returns a state and a model with the even keys below 100, with many ties on the sort targets.
 fn filled() -> (Real, Model) {
     let (mut real, mut model) = (Real::new(), Model::new());
     let puts = |step: usize| (0..70).map(move |number| number * 37 % 50 * 2).skip(step * 10).take(10);
@@ -60,13 +60,13 @@ fn filled() -> (Real, Model) {
     (real, model)
 }
 
-/// Removes, replaces and adds keys: among the first, far behind them, and behind all.
+/// Deletes, updates and adds keys near the start of the range, far into it and past the last key.
 fn changes() -> pb::TxnRequest {
     transaction([remove(0..5), put(6, "9", 0), put(7, "", 0), remove(60..63), put(80, "", 0), put(81, "9", 0), put(200, "3", 0)])
 }
 
 #[test]
-fn ranges_of_every_shape_see_what_is_about_to_be_stored() {
+fn all_range_variants_see_pending_writes() {
     let (mut real, mut model) = filled();
     let mut reads = vec![changes()];
     for (sort_order, sort_target) in (0..3).flat_map(|order| (0..5).map(move |target| (order, target))) {
@@ -85,7 +85,7 @@ fn ranges_of_every_shape_see_what_is_about_to_be_stored() {
 }
 
 #[test]
-fn a_condition_on_an_interval_is_one_on_each_of_its_keys() {
+fn range_comparison_must_hold_for_every_key() {
     let (mut real, mut model) = filled();
     let below_nine = |(from, to)| {
         let (result, target) = (CompareResult::Less as i32, CompareTarget::Value as i32);
@@ -100,11 +100,11 @@ fn a_condition_on_an_interval_is_one_on_each_of_its_keys() {
 }
 
 #[test]
-fn a_page_behind_a_write_to_its_interval_reads_no_values_beyond_its_own() {
+fn page_after_pending_write_reads_no_values_beyond_its_limit() {
     let (mut real, mut model) = filled();
     let database = real.state.as_ref().unwrap().database();
     let mut batch = rocksdb::WriteBatch::default();
-    // Too short for a version: whoever reads it fails.
+    // A truncated record, which fails any attempt to decode it.
     batch.put_cf(&database.family(KEYS).unwrap(), keys::version(&key(90), model.revision()), [1]);
     database.write(batch).unwrap();
     apply_to_both(&mut real, &mut model, [changes(), transaction([Request::RequestRange(first(3))])]);
@@ -119,13 +119,13 @@ fn a_sorted_range_with_a_limit_holds_few_keys() {
 }
 
 #[test]
-fn watches_hear_all_previous_values_of_a_removal_that_did_not_hold_them() {
+fn watch_receives_all_previous_values_of_oversized_deletion() {
     const BYTES: usize = RECENT_EVENTS_BYTES_MAX / 4;
     for removal in [Operation::Txn(transaction([remove(0..999)])), Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })] {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
-        // One by one: the last are in recent history then, and count once there.
+        // Write one at a time, so that the last values are in recent history, where they are counted only once.
         for number in (0..8).rev() {
             real.apply(&[Operation::Txn(transaction([put(number, vec![7; BYTES], 1)]))]);
         }
@@ -136,13 +136,13 @@ fn watches_hear_all_previous_values_of_a_removal_that_did_not_hold_them() {
         let events = runtime.block_on(state.events(&everything(), 10, 10, true)).unwrap().events;
         assert_eq!(events.iter().map(|event| event.prev_kv.as_ref().unwrap().value.len()).collect::<Vec<_>>(), [BYTES; 8]);
         real.apply(&[Operation::Txn(transaction([put(0, "", 0)]))]);
-        // Outside of a runtime only memory can answer.
+        // Outside a Tokio runtime, this only succeeds if it is served from memory.
         assert_eq!(block_on(state.events(&everything(), 11, 11, true)).unwrap().events.len(), 1);
     }
 }
 
 #[test]
-fn the_history_of_one_key_is_read_without_that_of_all_others() {
+fn single_key_history_does_not_use_revision_index() {
     let (mut real, mut model) = filled();
     let again = (0..=WATCH_BATCH_EVENTS_MAX).map(|_| transaction([put(2, "", 0)]));
     apply_to_both(&mut real, &mut model, [changes()].into_iter().chain(again).chain([changes()]));

@@ -14,24 +14,24 @@ use crate::state::database::{CLEANED, Database, StateError};
 use crate::state::directories;
 
 impl State {
-    /// Cleans up after compaction. Blocks; returns at once where another thread is at it.
+    /// Runs physical compaction. Blocks, but returns immediately if another thread is running it.
     pub fn clean(&self, pace: &Pace) {
-        // Whoever has compacted meanwhile found somebody at it and went away: what is left of theirs would stay until the next time,
-        // and with it an alarm that lets nobody write.
+        // Loop, because callers for newer compactions return without cleaning while the lock is held. Their data would otherwise
+        // remain until the next compaction, and so could a NOSPACE alarm that blocks all writes.
         while !self.is_clean()
             && let Some(_alone) = self.cleaning.try_lock()
             && self.clean_alone(pace)
         {}
     }
 
-    /// Whether everything that was compacted has gone from the disk.
+    /// Whether all compacted versions have been deleted from the database.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         let compacted = self.compacted();
         self.database().number(CLEANED).is_ok_and(|cleaned| cleaned >= compacted)
     }
 
-    /// The same, but waits where another thread is at it: afterwards nothing is left. Blocks.
+    /// Like [`Self::clean`], but waits for a concurrent run, so that no compacted data remains afterwards. Blocks.
     pub fn clean_all(&self, pace: &Pace) {
         let alone = self.cleaning.lock();
         let is_done = self.clean_alone(pace);
@@ -41,12 +41,12 @@ impl State {
         }
     }
 
-    /// Returns whether it came to an end by itself.
+    /// Runs one pass. Returns false if it was cancelled or failed.
     fn clean_alone(&self, pace: &Pace) -> bool {
         let (mut cleaning, compacted, database) = (Cleaning::begin(&self.changes), self.compacted(), self.database());
         let rest = |removed| {
             cleaning.removed(removed);
-            // What a snapshot has replaced meanwhile is nobody's any more.
+            // Stop if a snapshot has replaced the database.
             let goes_on = pace.rest() && Arc::ptr_eq(&database, &self.database());
             cleaning.go_on();
             goes_on
@@ -68,7 +68,7 @@ impl State {
         }
     }
 
-    /// Puts a membership in the place of the one that the log says, at the last applied position.
+    /// Overrides the membership at the last applied position, bypassing the log.
     pub fn replace_membership(&self, membership: Membership) -> Result<(), StateError> {
         let mut memory = self.memory.write();
         memory.membership = StoredMembership::new(memory.applied, membership);
@@ -76,14 +76,14 @@ impl State {
         crate::state::apply::write_membership(&self.database(), &memory.membership)
     }
 
-    /// Writes everything applied so far to disk; returns up to where.
+    /// Flushes all applied state to disk and returns the flushed position and membership.
     pub fn flush(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         let applied = self.applied();
         self.database().flush()?;
         Ok(applied)
     }
 
-    /// Bytes of the database that are in memory alone.
+    /// Size of the unflushed write buffers, in bytes.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.budget.buffered_bytes()
@@ -103,7 +103,8 @@ impl State {
         DirectoryGuard::new(self.root.join(format!("outgoing-{:016x}", rand::random::<u64>())))
     }
 
-    /// Looks at the files as whoever gets them as a snapshot does. Where they are damaged the member ends. Blocks for long.
+    /// Verifies a checkpoint of the database, as a snapshot's receiver would. Corruption stops the member. May block for a long
+    /// time.
     pub fn examine(&self) {
         let copy = self.outgoing();
         let examined = self.database().checkpoint(copy.path()).and_then(|()| Database::open(copy.path(), &self.budget)?.verify());
@@ -112,7 +113,7 @@ impl State {
         }
     }
 
-    /// Replaces the state by a received directory, in one step.
+    /// Atomically replaces the state with a received snapshot directory.
     pub fn install(&self, received: &Path) -> Result<(), StateError> {
         let name = format!("state-{:016x}", rand::random::<u64>());
         let path = self.root.join(&name);
@@ -127,10 +128,10 @@ impl State {
         let revision = memory.revision;
         let replaced = {
             let mut current = self.memory.write();
-            // Held until everything that a read looks at has changed.
+            // Held until everything that reads depend on has been replaced.
             let mut known = self.known.write();
             if known.auth != memory.auth {
-                // Nothing says whose password has changed, or who was removed and made anew, in the entries that are left out.
+                // Invalidate all tokens: the skipped entries may have changed any password or recreated any user.
                 self.tokens.forget(None);
             }
             *known = Known::of(&memory, self.identity.member_id);
@@ -162,7 +163,7 @@ mod tests {
     use crate::watch::parking::Parked;
 
     #[test]
-    fn a_parked_watch_looks_through_what_a_snapshot_brings() {
+    fn snapshot_install_wakes_parked_watch() {
         let (mut sender, mut receiver) = (Real::new(), Real::new());
         let put = |key: &'static str| Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() });
         sender.apply(&[put("other"), put("watched"), put("other")]);
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_with_its_password_also_where_a_snapshot_brings_the_new_one() {
+    fn password_change_in_snapshot_invalidates_token() {
         let auth = |change| Operation::Auth(AuthChange { change: Some(change) });
         let login = [
             auth(Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() })),

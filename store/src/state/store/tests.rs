@@ -10,10 +10,10 @@ use super::*;
 use crate::limits::IN_PLACE_KEYS_MAX;
 use crate::state::tests::Real;
 
-/// What has not happened by then never will.
+/// Timeout after which a task is considered blocked.
 const NEVER: Duration = Duration::from_secs(120);
 
-/// Whether another task of a runtime with one thread runs while `work` waits for what is `held`.
+/// Whether another task on a single-worker runtime runs while `work` is blocked on the lock guard `held`.
 fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let (tell, told) = mpsc::channel();
@@ -31,7 +31,7 @@ fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
 }
 
 #[test]
-fn who_waits_for_an_entry_to_be_applied_lets_other_tasks_run() {
+fn waiting_for_apply_lock_does_not_block_other_tasks() {
     let real = Real::new();
     let state = real.state.as_ref().unwrap();
     let asked = Arc::clone(state);
@@ -39,7 +39,7 @@ fn who_waits_for_an_entry_to_be_applied_lets_other_tasks_run() {
 }
 
 #[test]
-fn whether_a_member_was_removed_is_known_while_an_entry_is_applied() {
+fn is_removed_does_not_block_during_apply() {
     let real = Real::new();
     let state = real.state.as_ref().unwrap();
     let asked = Arc::clone(state);
@@ -52,7 +52,7 @@ fn whether_a_member_was_removed_is_known_while_an_entry_is_applied() {
 }
 
 #[test]
-fn the_end_of_a_lease_with_many_keys_lets_other_tasks_run() {
+fn revoking_lease_with_many_keys_does_not_block_other_tasks() {
     let mut real = Real::new();
     let put = |number: usize| Operation::Put(pb::PutRequest { key: number.to_string().into(), lease: 1, ..Default::default() });
     real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);

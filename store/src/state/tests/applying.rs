@@ -4,7 +4,7 @@ use super::*;
 use crate::raft::types::{Membership, Payload};
 
 #[test]
-fn a_transaction_that_removes_everything_may_put_something() {
+fn txn_can_combine_delete_all_with_puts() {
     let mut real = Real::new();
     let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
     let everything =
@@ -30,7 +30,7 @@ fn a_transaction_that_removes_everything_may_put_something() {
 }
 
 #[test]
-fn the_alarm_of_a_member_that_went_is_over_after_a_restart_too() {
+fn alarm_of_removed_member_stays_cleared_after_restart() {
     let mut real = Real::new();
     let membership = |members: &[u64]| {
         let voters = members.iter().copied().collect::<std::collections::BTreeSet<u64>>();
@@ -52,7 +52,7 @@ fn the_alarm_of_a_member_that_went_is_over_after_a_restart_too() {
 }
 
 #[test]
-fn the_end_of_a_lease_ends_no_later_one_of_the_same_identifier() {
+fn lease_expiry_does_not_revoke_later_lease_with_same_id() {
     let mut real = Real::new();
     let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 });
     let end = |granted| Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 1, granted });

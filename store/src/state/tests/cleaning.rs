@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn cleaning_up_goes_on_where_it_was_stopped() {
+fn physical_compaction_resumes_after_interruption() {
     let mut real = Real::new();
     for key in ["a", "b", "c"].repeat(3) {
         real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() })]);
@@ -25,7 +25,7 @@ fn cleaning_up_goes_on_where_it_was_stopped() {
 }
 
 #[tokio::test]
-async fn what_is_compacted_while_somebody_cleans_up_goes_as_well() {
+async fn compaction_during_running_cleanup_is_also_cleaned_up() {
     let mut real = Real::new();
     for _ in 0..300 {
         real.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
@@ -46,7 +46,7 @@ async fn what_is_compacted_while_somebody_cleans_up_goes_as_well() {
 }
 
 #[test]
-fn a_replaced_state_goes_once_nobody_reads_it() {
+fn replaced_state_is_deleted_after_its_last_reader() {
     let (mut real, mut sender) = (Real::new(), Real::new());
     let put = [Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })];
     real.apply(&put);

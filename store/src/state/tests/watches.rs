@@ -7,7 +7,7 @@ use super::*;
 use crate::watch::Watch;
 
 #[test]
-fn a_compaction_takes_nothing_from_a_watch_that_keeps_up() {
+fn live_watch_loses_no_events_to_compaction() {
     let mut real = Real::new();
     let state = real.state.clone().unwrap();
     let watch = |start_revision| {
@@ -34,7 +34,7 @@ fn a_compaction_takes_nothing_from_a_watch_that_keeps_up() {
 }
 
 #[test]
-fn a_watch_by_itself_is_woken_by_its_own_keys_alone() {
+fn standalone_watch_is_woken_only_by_its_own_keys() {
     let mut real = Real::new();
     let state = real.state.clone().unwrap();
     let mut watch = Watch::new(state.clone(), &pb::WatchCreateRequest { key: "own".into(), ..Default::default() });

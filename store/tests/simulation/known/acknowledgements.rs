@@ -8,13 +8,13 @@ use anyhow::{Context, Result, ensure};
 use super::steps::patient;
 use crate::cluster::Cluster;
 
-/// Enough for everything that nothing holds up.
+/// Long enough for all unblocked work to finish.
 const SETTLE_MS: u64 = 20;
-/// How long a disk or a stream is held up.
+/// Duration of a disk stall or stream delay.
 const HELD_MS: u64 = 1000;
 
-/// The leader's disk has one entry, a follower overtakes it with a second, and then a third voter gets both. A leader that keeps
-/// its voters in the order in which they first came ahead counts itself among those that have the second.
+/// The leader has synced one entry, a follower overtakes it with a second, and then a third voter receives both. A leader that
+/// does not keep its voters sorted by progress wrongly counts itself as having the second.
 pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third(root: &Path) -> Result<()> {
     let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, patient)?;
     let before = cluster.synced(leader);
@@ -44,8 +44,8 @@ pub fn two_of_five_voters_commit_nothing_in_whatever_order_they_overtake_a_third
     cluster.agree()
 }
 
-/// A follower whose disk lies acknowledges an entry and loses it with its power. It is back, and has told the leader in answer to
-/// a heartbeat that it lacks what it once had, when that acknowledgement arrives. The third member is off.
+/// A follower whose disk ignores syncs acknowledges an entry, then loses it in a power cut. The acknowledgement arrives after the
+/// follower has restarted and reported its shorter log in a heartbeat response. The third member is down.
 pub fn what_a_follower_acknowledged_before_its_log_went_back_counts_for_nothing(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, third]) = Cluster::led(root, patient)?;
     let (disk, terms) = (cluster.members[follower].disk.clone(), cluster.terms());
@@ -65,7 +65,7 @@ pub fn what_a_follower_acknowledged_before_its_log_went_back_counts_for_nothing(
     disk.lies.store(false, Ordering::SeqCst);
     let back = cluster.trace.now_ms();
     cluster.restart(follower, patient)?;
-    // What it is sent anew cannot be the reason for an answer.
+    // Stall the disk, so that retransmitted entries cannot complete the write.
     *disk.stall_ms.lock() = 2 * HELD_MS;
     cluster.pass(back + HELD_MS - SETTLE_MS - cluster.trace.now_ms());
     ensure!(cluster.network.late(follower, leader) == 1, "the leader does not wait for the acknowledgement");

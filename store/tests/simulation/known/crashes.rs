@@ -12,10 +12,11 @@ use crate::cluster::Cluster;
 
 /// How long a sync takes.
 const SYNC_MS: u64 = 8;
-/// Into how many parts the end of a flush is divided.
+/// Number of steps in which the flush's MANIFEST update is truncated.
 const PARTS: u64 = 8;
 
-/// The power goes at each millisecond from a request until after its answer. Whatever a client could see by then stays.
+/// Cuts the power at each millisecond from a request until after its response. Every write that a client could have observed must
+/// survive.
 pub fn a_lone_member_keeps_what_it_has_told_whenever_its_power_goes(root: &Path) -> Result<()> {
     let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
     let (mut lost, mut answered) = (0, 0);
@@ -37,8 +38,8 @@ pub fn a_lone_member_keeps_what_it_has_told_whenever_its_power_goes(root: &Path)
     Ok(())
 }
 
-/// Defragmentation puts on the disk what only the log had so far. Its new tables count once RocksDB's list of tables names them:
-/// the crash leaves none, a part or all of what is added to that list.
+/// Defragmentation flushes data that was only durable in the log. The new SST files take effect once RocksDB's MANIFEST lists
+/// them; the crash keeps none, part or all of that update.
 pub fn a_crash_within_defragmentation_applies_nothing_twice_and_loses_nothing(root: &Path) -> Result<()> {
     let mut found = BTreeSet::new();
     for part in 0..=PARTS {

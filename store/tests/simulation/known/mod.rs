@@ -21,7 +21,7 @@ const TRIALS: [(&str, Trial<anyhow::Error>); 7] = [
     ("etcd 14685", crashes::a_crash_within_defragmentation_applies_nothing_twice_and_loses_nothing),
 ];
 
-/// Runs them all.
+/// Runs all trials of known bugs.
 pub fn all() -> ExitCode {
     trial::run("known faults", &TRIALS)
 }

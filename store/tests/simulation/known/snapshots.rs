@@ -24,12 +24,12 @@ use crate::trial::PANICS;
 
 const USER: &str = "user";
 
-/// The place of a member's last entry, as a leader of the next term would have filled it.
+/// A log ID with the index of a member's last entry, but the next term.
 fn contradiction(cluster: &Cluster, number: usize) -> LogId {
     LogId { leader_id: LeaderId { term: cluster.terms()[number] + 1, node_id: 1 }, index: cluster.synced(number) }
 }
 
-/// Gives the state in a data directory a write that the cluster has never seen.
+/// Applies a write that the cluster never committed to the state in `data_dir`.
 fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
     let operation = Some(wire_pb::proposal::Operation::Put(put("forged")));
     let batch = wire_pb::Batch { proposals: vec![wire_pb::Proposal { operation, ..Default::default() }] };
@@ -39,7 +39,7 @@ fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
     Ok(state)
 }
 
-/// The snapshot is later by its term and ends at the very index that the follower has committed.
+/// The snapshot has a later term and ends exactly at the follower's commit index.
 pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothing(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
     cluster.write(leader, "key", 3)?;
@@ -70,7 +70,7 @@ pub fn a_snapshot_that_contradicts_a_commit_stops_the_member_and_replaces_nothin
     cluster.agree()
 }
 
-/// What such a snapshot would leave if it were installed just before a crash.
+/// Simulates a crash just after a conflicting snapshot was installed.
 pub fn a_member_whose_state_contradicts_its_last_entry_does_not_start(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, patient)?;
     cluster.write(leader, "key", 3)?;
@@ -83,8 +83,8 @@ pub fn a_member_whose_state_contradicts_its_last_entry_does_not_start(root: &Pat
     Ok(())
 }
 
-/// While a follower hears nothing, a user loses one role and gets another. Every member decides for itself whether a write is
-/// allowed: one that went by the old role would differ from then on.
+/// While a follower is partitioned, a user loses one role and gains another. Each member authorizes writes independently, so a
+/// member that kept the old role would diverge.
 pub fn a_member_decides_by_the_users_and_roles_that_a_snapshot_brings(root: &Path) -> Result<()> {
     let forgetful = |options: &mut Options| {
         patient(options);
@@ -96,7 +96,7 @@ pub fn a_member_decides_by_the_users_and_roles_that_a_snapshot_brings(root: &Pat
     change(&mut cluster, leader, role("old"))?;
     ensure!(may(&mut cluster, follower, "old")? == [true; 2], "the first role allows nothing");
 
-    // Nothing that is sent meanwhile waits for it on a stream.
+    // Reset the connections, so that no entries are buffered for the follower during the partition.
     cluster.network.reset(leader, follower);
     cluster.pass(1);
     cluster.network.set_cut(leader, follower, true);
@@ -122,7 +122,7 @@ fn grant(user: &str, role: &str) -> Change {
     Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
-/// Gives the user a new role, which allows the key of its name.
+/// Creates a role with read-write access to the key `name`, and grants it to the user.
 fn role(name: &'static str) -> [Change; 3] {
     let perm_type = authpb::permission::Type::Readwrite as i32;
     let perm = Some(authpb::Permission { perm_type, key: name.into(), ..Default::default() });
@@ -140,7 +140,7 @@ fn change(cluster: &mut Cluster, number: usize, changes: impl IntoIterator<Item 
     Ok(())
 }
 
-/// Whether a member lets the user read a key, and write it.
+/// Returns whether a member permits the user to read and to write a key.
 fn may(cluster: &mut Cluster, number: usize, key: &'static str) -> Result<[bool; 2]> {
     let allowed = |answer: Result<(), Error>| match answer {
         Err(Error::PermissionDenied) => Ok(false),

@@ -16,45 +16,45 @@ use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, options};
 
-/// An answer that may have come.
+/// The response slot of a request in progress.
 pub struct Asked<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> Asked<T> {
-    /// The answer, once.
+    /// Takes the response, if it has arrived.
     pub fn take(&self) -> Option<T> {
         self.0.lock().take()
     }
 }
 
-/// Nobody is elected while a trial holds links or disks up.
+/// Sets a long election timeout, so that no election starts while a trial blocks links or disks.
 pub fn patient(options: &mut Options) {
     options.election = (Duration::from_secs(3), Duration::from_secs(4));
 }
 
-/// A request to write a key.
+/// A put request with an empty value.
 pub fn put(key: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
 impl Cluster {
-    /// So many members, and their numbers from the leader on.
+    /// Starts `MANY` members and returns their indexes, beginning with the leader.
     pub fn led<const MANY: usize>(root: &Path, change: fn(&mut Options)) -> Result<(Self, [usize; MANY])> {
         let mut cluster = Self::start(root, MANY, change).map_err(anyhow::Error::msg)?;
         let leader = cluster.leader().map_err(anyhow::Error::msg)?;
         Ok((cluster, std::array::from_fn(|place| (leader + place) % MANY)))
     }
 
-    /// The way to a member that runs.
+    /// Returns a member's handle. Fails if it is not running.
     pub fn at(&self, number: usize) -> Result<Handle> {
         self.handle(number).map_err(anyhow::Error::msg)
     }
 
-    /// Lets time pass until something is found.
+    /// Advances the simulation until `found` returns a value.
     pub fn wait<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T> {
         self.until(what, found).map_err(anyhow::Error::msg)
     }
 
-    /// Asks a member; no time passes.
+    /// Starts a request on a member without advancing the simulation.
     pub fn begin<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
         &self,
         number: usize,
@@ -66,7 +66,7 @@ impl Cluster {
         Ok(Asked(told))
     }
 
-    /// Asks a member, and lets time pass until it has answered.
+    /// Runs a request on a member and advances the simulation until it completes.
     pub fn call<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
         &mut self,
         number: usize,
@@ -76,12 +76,12 @@ impl Cluster {
         self.wait("answer", |_| asked.take())
     }
 
-    /// Begins a write.
+    /// Starts a put without waiting for it.
     pub fn begin_put(&self, number: usize, key: &'static str) -> Result<Asked<Result<pb::PutResponse, Error>>> {
         self.begin(number, |handle| async move { handle.put(put(key)).await })
     }
 
-    /// Writes a key so often, each time as an entry of its own.
+    /// Writes a key `times` times, with one log entry per write.
     pub fn write(&mut self, number: usize, key: &'static str, times: usize) -> Result<()> {
         for _ in 0..times {
             self.call(number, |handle| async move { handle.put(put(key)).await })??;
@@ -94,7 +94,7 @@ impl Cluster {
         Ok(self.members[number].power_cut(&self.network)?)
     }
 
-    /// Starts a member again, and lets time pass until it runs or refuses to.
+    /// Restarts a member and advances the simulation until its startup succeeds or fails.
     pub fn restart(&mut self, number: usize, change: fn(&mut Options)) -> Result<()> {
         let options = options(number, self.members.len(), change);
         self.members[number].start(options, &self.network, self.trace.clone(), drop)?;
@@ -104,12 +104,12 @@ impl Cluster {
         })?
     }
 
-    /// The index of the last entry that a power cut would leave a member.
+    /// The index of a member's last durable entry.
     pub fn synced(&self, number: usize) -> u64 {
         self.members[number].disk.last_synced()
     }
 
-    /// The revision of a member and the hash of all that it has, once it has caught up with what is committed.
+    /// Waits until a member has caught up, then returns its revision and KV hash.
     pub fn contents(&mut self, number: usize) -> Result<(i64, u32)> {
         let hashed = self.call(number, |handle| async move {
             handle.ready().await?;
@@ -119,7 +119,7 @@ impl Cluster {
         Ok((hashed.hash_revision, hashed.hash))
     }
 
-    /// Demands that all members come to hold the same.
+    /// Checks that all members converge on the same revision and hash.
     pub fn agree(&mut self) -> Result<()> {
         let all = (0..self.members.len()).map(|number| self.contents(number)).collect::<Result<Vec<_>>>()?;
         ensure!(all.iter().all(|contents| *contents == all[0]), "the members differ: {all:?}");
