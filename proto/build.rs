@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-/// Folders with `.proto` files; imports are written from the crate's root.
+/// Directories with `.proto` files. Import paths are relative to the crate root.
 const FOLDERS: [&str; 6] = ["csi", "etcd", "externaljwt", "kms", "kontiki", "kubelet"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -11,12 +11,12 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// Bytes of a buffer to begin with: the messages of most calls fit.
+/// Initial buffer size, enough for most messages.
 const SMALL_BYTES: usize = 512;
-/// Messages of a stream are sent together up to so many bytes.
+/// Messages of a stream are batched up to this size.
 const TOGETHER_BYTES: usize = 32 * 1024;
 
-/// Encodes `T` and decodes `U`.
+/// A protobuf codec with buffers sized to each message. Encodes `T` and decodes `U`.
 #[derive(Clone, Debug)]
 pub struct FittingCodec<T, U>(PhantomData<(T, U)>);
 
@@ -49,7 +49,7 @@ fn settings() -> BufferSettings {
     BufferSettings::new(SMALL_BYTES, TOGETHER_BYTES)
 }
 
-/// Encodes `T`.
+/// Encodes `T`, reserving its encoded length in advance.
 #[derive(Clone, Debug)]
 pub struct FittingEncoder<T>(PhantomData<T>);
 

@@ -4,8 +4,6 @@
 //! Byte fields are `bytes::Bytes`, so values are never copied. To add a package, add a file under `kontiki/` and a module here.
 //! Invariant: field numbers and names outside `kontiki/` match upstream, because every client library relies on them.
 
-#![allow(missing_docs)]
-
 pub mod codec;
 pub mod plugin;
 
@@ -42,7 +40,7 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
 }
 
-/// Key management services that keep the keys of encryption at rest, version 2.
+/// The KMS v2 plugin API for encryption at rest.
 #[allow(clippy::all)]
 pub mod kmsv2 {
     include!(concat!(env!("OUT_DIR"), "/v2.rs"));
@@ -54,30 +52,30 @@ pub mod csi {
     include!(concat!(env!("OUT_DIR"), "/csi.v1.rs"));
 }
 
-/// How plugins of a kubelet tell of themselves.
+/// The kubelet plugin registration API.
 #[allow(clippy::all)]
 pub mod pluginregistration {
     include!(concat!(env!("OUT_DIR"), "/pluginregistration.rs"));
 }
 
-/// Plugins that bring devices of a node to containers.
+/// The kubelet device plugin API, v1beta1.
 #[allow(clippy::all)]
 pub mod deviceplugin {
     include!(concat!(env!("OUT_DIR"), "/v1beta1.rs"));
 }
 
-/// Two protocols whose packages have one name.
+/// The pod resources and external JWT APIs, which both use the package name `v1`.
 #[allow(clippy::all)]
 mod v1 {
     include!(concat!(env!("OUT_DIR"), "/v1.rs"));
 }
 
-/// What a kubelet tells of devices and whose they are.
+/// The kubelet pod resources API, which reports the devices assigned to each pod.
 pub mod podresources {
     pub use crate::v1::*;
 }
 
-/// Signers of service accounts' tokens outside the API server.
+/// The external signer API for ServiceAccount tokens.
 pub mod externaljwt {
     pub use crate::v1::{
         FetchKeysRequest, FetchKeysResponse, Key, MetadataRequest, MetadataResponse, SignJwtRequest, SignJwtResponse,
@@ -85,18 +83,18 @@ pub mod externaljwt {
     };
 }
 
-/// Drivers of devices that pods claim, by version.
+/// The kubelet plugin APIs for Dynamic Resource Allocation (DRA) drivers.
 #[allow(clippy::all)]
 pub mod dra {
-    /// Version 1.
+    /// The DRA plugin API, v1.
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/k8s.io.kubelet.pkg.apis.dra.v1.rs"));
     }
-    /// Version 1, beta 1: the same messages.
+    /// The DRA plugin API, v1beta1. Its messages are the same as in v1.
     pub mod v1beta1 {
         include!(concat!(env!("OUT_DIR"), "/k8s.io.kubelet.pkg.apis.dra.v1beta1.rs"));
     }
-    /// How devices are, version 1, alpha 1.
+    /// The DRA device health API, v1alpha1.
     pub mod health {
         include!(concat!(env!("OUT_DIR"), "/v1alpha1.rs"));
     }
@@ -108,20 +106,20 @@ pub mod api {
     include!(concat!(env!("OUT_DIR"), "/kontiki.api.v1.rs"));
 }
 
-/// Kontiki's own packages, nested as they are named.
+/// Kontiki's own packages. Module paths mirror the package names.
 #[allow(clippy::all)]
 pub mod kontiki {
     /// Get, List and Watch as release 0.1.0 defined them, for existing programs. [`crate::api`] is the whole API.
     pub mod api {
-        /// Version 1.
+        /// Package `kontiki.api.v1`, as of release 0.1.0.
         #[allow(clippy::large_futures)]
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/released/kontiki.api.v1.rs"));
         }
     }
-    /// What members of the store write and say to each other.
+    /// The store's on-disk records and peer protocol.
     pub mod store {
-        /// Version 1.
+        /// Package `kontiki.store.v1`.
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/kontiki.store.v1.rs"));
         }

@@ -12,8 +12,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// The way to a plugin's socket; an `@` at the beginning stands for a socket without a file. Nothing is connected before the
-/// first call. To be called where tokio runs.
+/// Creates a channel to a plugin's Unix socket, which connects on the first call. A leading `@` denotes an abstract socket. Must
+/// be called within a Tokio runtime.
 #[must_use]
 pub fn channel(path: &Path) -> Channel {
     let path = path.to_owned();
@@ -26,22 +26,22 @@ pub fn channel(path: &Path) -> Channel {
 
 async fn dial(path: PathBuf) -> std::io::Result<UnixStream> {
     match path.to_str().and_then(|path| path.strip_prefix('@')) {
-        // The kernel knows such sockets by a zero in front.
+        // Abstract socket addresses start with a NUL byte.
         Some(name) => UnixStream::connect(format!("\0{name}")).await,
         None => UnixStream::connect(path).await,
     }
 }
 
-/// The answer to a call, if it comes in time.
+/// Awaits a gRPC call with a timeout and returns the response message.
 ///
 /// # Errors
-/// What the plugin answered instead, or that it took too long.
+/// Returns the plugin's error status, or `DeadlineExceeded` on timeout.
 pub async fn within<T>(deadline: Duration, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
     let late = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
     tokio::time::timeout(deadline, call).await.unwrap_or_else(late).map(Response::into_inner)
 }
 
-/// A code as Kubernetes labels and logs it.
+/// Returns the name of a gRPC status code as used in Kubernetes metric labels and logs.
 #[must_use]
 pub fn code_name(code: Code) -> String {
     match code {
